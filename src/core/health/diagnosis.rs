@@ -21,7 +21,7 @@ use crate::{
 /// Keys longer than this many bytes are abbreviated to their start and end in messages.
 const KEY_BYTES_SHOWN: usize = 72;
 
-/// The diagnosis of a cluster, derived from a [`HealthPoll`].
+/// The health of a cluster's nodes and shards, derived from the responses to a [`HealthPoll`].
 pub struct Diagnosis {
     pub(super) poll: HealthPoll,
     pub(super) shards: BTreeMap<ShardId, ObservedShard>,
@@ -37,7 +37,7 @@ pub struct Diagnosis {
 }
 
 impl HealthPoll {
-    /// Evaluates the responses and returns the diagnosis.
+    /// Derives the health of the cluster from the nodes' responses to this health poll.
     pub fn diagnose(self) -> Diagnosis {
         Diagnosis {
             shards: self.shards(),
@@ -61,8 +61,9 @@ impl Diagnosis {
         if self.shards.values().any(may_pass) { stores.cloned().collect() } else { Vec::new() }
     }
 
-    /// Merges in the responses of a later poll. A key range counts as unhealthy only if it was unhealthy in every poll.
-    /// Ranges are compared rather than shard ids, because a split or a merge may have moved the keys in between.
+    /// Merges in the responses of a repeated health poll. A key range counts as unhealthy only if it was unhealthy in
+    /// every poll. Ranges are compared rather than shard ids, because a split or a merge may have moved the keys in
+    /// between.
     pub fn merge_repoll(&mut self, answers: impl IntoIterator<Item = (StoreInfo, PollResponse)>) {
         self.poll.stores.extend(answers.into_iter().map(|(info, answer)| (info.id, (info, answer))));
         let is_healthy = |seen: &ObservedShard| seen.has_leader && seen.unhealthy_stores.is_empty();
@@ -89,8 +90,8 @@ impl Diagnosis {
     /// Returns the cluster's health summary and its problems.
     pub fn health(&self) -> Health {
         let mut health = self.observed().health_with(self.poll.findings(&self.shards));
-        // A node that is waiting for a restore talks to no other node. All other problems are symptoms of that, and
-        // their advice would mislead.
+        // A node that is waiting for a restore talks to no other node. All other problems are symptoms of that
+        // isolation and their advice would mislead, so report only the pending restore.
         if let Some(why) = self.poll.node_reports().iter().find_map(|node| node.note(HealthNote::RestorePending)) {
             health.problems = vec![Problem {
                 code: ProblemCode::RestoreWaits,
@@ -170,7 +171,7 @@ impl Diagnosis {
         problems
     }
 
-    /// Returns the stores that did not respond.
+    /// Returns the stores that did not respond to the health poll.
     pub fn unresponsive_stores(&self) -> impl Iterator<Item = StoreId> {
         self.poll.stores.keys().copied().filter(|store| !self.poll.has_responded(*store))
     }
@@ -185,8 +186,9 @@ impl Diagnosis {
         self.shards.get(&shard)?.unavailable_reason()
     }
 
-    /// Corrects the leader in a route from Prophet or from a node's cache, using the poll's results. Both sources can
-    /// be stale, because they learn only of a new leader, not that the old one has stepped down.
+    /// Corrects the leader in a route from Prophet or from a node's cache, using the results of the health poll. Such a
+    /// route can be stale, because Prophet and the cache learn when a new leader is elected, but not when the old one
+    /// steps down.
     pub fn correct_leader(&self, route: &mut ShardRoute) {
         let Some(seen) = self.shards.get(&route.shard.id) else { return };
         let is_stale = self.poll.prophet_error.is_some()
@@ -210,7 +212,7 @@ impl Diagnosis {
         self.poll.disks.values()
     }
 
-    /// Returns the stores that responded to the poll but sent no disk report.
+    /// Returns the stores that responded to the health poll but sent no disk report.
     pub fn stores_without_disk_report(&self) -> impl Iterator<Item = StoreId> {
         let is_unknown = |store: &StoreId| self.poll.has_responded(*store) && !self.poll.disks.contains_key(store);
         self.poll.stores.keys().copied().filter(is_unknown)
@@ -263,7 +265,8 @@ impl Diagnosis {
         let others = self.poll.members.iter();
         let others =
             others.filter(|(member, answer, _)| member.name != name && *answer == MemberPollStatus::Participating);
-        // Prophet's followers send each other no messages, so use the connectivity between their stores instead.
+        // The remaining members must reach each other to elect a leader. Prophet's followers exchange no messages that
+        // would show this, so use the connectivity between the stores on their nodes instead.
         let others =
             others.filter_map(|(member, ..)| stores().find(|info| info.node == member.node)).map(|info| info.id);
         let left = self.poll.max_reachable_votes(&others.collect::<Vec<_>>(), false);
@@ -271,7 +274,8 @@ impl Diagnosis {
         if is_member && 2 * left <= all {
             obstacles.push(format!("without {name}, Prophet has {left} of its {all} members, and needs most of them"));
         }
-        // A node that is shutting down still responds, so the counts above treat it as available. Report it separately.
+        // A node that is shutting down still responds, so the quorum checks above count it as available. List its
+        // shutdown as a separate reason not to stop another node.
         let leaving =
             self.poll.node_reports().into_iter().filter(|other| other.note(HealthNote::ShuttingDown).is_some());
         obstacles
@@ -279,7 +283,8 @@ impl Diagnosis {
         Some(obstacles)
     }
 
-    /// Summarises the poll as the state of each store and Prophet member, and the counts of troubled shards.
+    /// Summarises the health poll: the state of each store and Prophet member, and the number of shards with each kind
+    /// of problem.
     fn observed(&self) -> ObservedCluster {
         let HealthPoll { leader, settings, .. } = &self.poll;
         let mut shards = ShardCounts::new(settings.as_ref().map_or(0, |settings| settings.max_replicas));
@@ -308,7 +313,8 @@ impl Diagnosis {
             (*id, store)
         });
         let members = self.poll.members.iter().map(|(member, answer, silence)| {
-            // A node with an empty data directory responds at its former member's address, but is not that member.
+            // A node that restarted with an empty data directory responds under the name of its former Prophet member.
+            // That member is lost, so the response must not count for it.
             let is_successor = |(_, answer): &(_, PollResponse)| {
                 matches!(answer, PollResponse::Report(node) if node.name == member.name && node.node != member.node)
             };

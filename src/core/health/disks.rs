@@ -19,8 +19,8 @@ fn format_keys<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
 }
 
 impl HealthPoll {
-    /// Whether the disk of `store` allows its replica of `shard` to append and apply entries. The shard's leader cannot
-    /// detect this while there are no writes.
+    /// Whether the disk of `store` allows its replica of `shard` to append and apply entries. The disk report is needed
+    /// because the shard's leader does not notice a stalled follower while there are no writes.
     pub(super) fn can_replicate(&self, store: StoreId, shard: ShardId) -> bool {
         let is_stalled = |disk: &DiskReport| disk.stalled_shards.iter().any(|(stalled, _)| *stalled == shard);
         self.disks.get(&store).is_none_or(|disk| !disk.drops_entries && !is_stalled(disk))
@@ -43,8 +43,8 @@ impl HealthPoll {
         let stalls = self.disks.values().flat_map(|disk| &disk.stalled_shards);
         let stopped: BTreeSet<_> = stalls.filter(|(_, key)| lost.contains(&key[..])).collect();
         let mut problems = Vec::new();
-        // Repairs search the flushed values in quarantined files, but not their WAL, so a manual search may still find
-        // the values.
+        // If a node has quarantined files, advise searching them by hand. The automatic repair does not read the WAL of
+        // those files, so the lost values may still be there.
         let first = if self.disks.values().any(|disk| disk.has_quarantined_files) {
             "; first look for them in the files that were set aside, with `matrixkv inspect --rows`"
         } else {

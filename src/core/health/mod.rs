@@ -38,7 +38,7 @@ const LISTED_NAMES_MAX: usize = 5;
 /// Minimum number of voters that a raft group needs to tolerate the loss of one.
 pub const REDUNDANT_VOTERS_MIN: usize = 3;
 
-/// Advice shown when several nodes have each founded their own cluster.
+/// Advice shown when several nodes have each bootstrapped their own cluster.
 pub const MULTIPLE_CLUSTERS_HELP: &str = "clusters never merge. Choose the one that stays, and `matrixkv ctl backup` each other \
     one. Then stop its nodes, move their data folders away and start them again, so that they join. `matrixkv ctl \
     restore` brings their keys over, see docs/reference/configuration.md";
@@ -47,7 +47,7 @@ pub const MULTIPLE_CLUSTERS_HELP: &str = "clusters never merge. Choose the one t
 pub const IGNORED_NODE_HELP: &str =
     "if it lasts, stop the node that runs on a copy or was given up, and keep its folder; see docs/reference/copies.md";
 
-/// The repair status shown while Prophet has no leader that could start repairs.
+/// The text that health reports show while Prophet has no leader that could start repairs.
 const NO_REPAIRS_MESSAGE: &str = "nothing is repaired until Prophet has a leader that knows the cluster";
 
 /// Whether a node is responding.
@@ -101,7 +101,7 @@ pub struct ObservedCluster {
     pub down_time: Duration,
 }
 
-/// Additional findings of a [`HealthPoll`] that refine the basic diagnosis.
+/// The connection errors and problems that only a [`HealthPoll`] of all nodes reveals, and Prophet's heartbeats do not.
 #[derive(Default)]
 struct PollFindings {
     /// The connection error for each store that does not respond.
@@ -110,7 +110,8 @@ struct PollFindings {
     new_data_dirs: BTreeSet<StoreId>,
     /// The reason why Prophet does not respond.
     prophet_error: Option<String>,
-    /// The problems that only a poll reveals, such as broken links, corrupt files and expiring certificates.
+    /// The problems that only the nodes' own health reports reveal, such as broken links, corrupt files and expiring
+    /// certificates.
     problems: Vec<Problem>,
 }
 
@@ -268,7 +269,7 @@ impl ObservedCluster {
         // Without Prophet, it may just be a new store that this node does not know yet.
         let is_given_up =
             |store| !matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store);
-        // Check `new_folders` too: without Prophet, a node with a new data directory cannot register as a store, so
+        // Check `new_data_dirs` too: without Prophet, a node with a new data directory cannot register as a store, so
         // `successor` would not find it.
         let has_new_folder = |store: &StoreId| self.successor(*store).is_some() || new_folders.contains(store);
         let procedure = self.disaster_procedure();
@@ -281,7 +282,8 @@ impl ObservedCluster {
             )
         } else if missing_stores.iter().all(has_new_folder) {
             let numbers = missing_stores.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
-            // Without Prophet, this node's view of the replicas may be stale, and newer replicas may be on any store.
+            // Without Prophet, this node's cached routes may be stale, so any other unresponsive store may have newer
+            // replicas. Advise starting those stores before a recovery.
             let is_stale = matches!(self.leader, ProphetLeaderStatus::Unresponsive(_));
             let others = self.stores.iter().filter(|(id, store)| {
                 store.responsiveness != Responsiveness::Responsive && !missing_stores.contains(id)
@@ -311,7 +313,7 @@ impl ObservedCluster {
             code: ProblemCode::ShardsUnavailable,
             severity: Severity::Outage,
             what,
-            // The quorum was lost when the last of these stores failed, so use the shortest downtime.
+            // The quorum was lost when the last of the missing stores failed, so use the shortest downtime.
             since_ms: self.downtimes_ms(missing_stores).min(),
             under_way: under_way.into(),
             remedy: remedy.into(),
@@ -521,7 +523,7 @@ let wanted = self.shards.wanted_replicas;
                 _ if 2 * with_space <= wanted => "no majority has space, so writes are refused",
                 _ => "stores with free space lead its shards",
             };
-            // A drain needs other stores for all replicas of a shard.
+            // Suggest a drain only if enough other stores have space to hold all replicas of a shard.
             let drain =
                 if with_space >= wanted { format!("`matrixkv ctl drain {}`", info.id.0) } else { "add nodes".into() };
             Problem {
@@ -585,7 +587,7 @@ fn millis(duration: Duration) -> u64 {
     duration.as_millis() as u64
 }
 
-/// Formats names as "a, b and c". A long list is cut off with a count of the remaining names.
+/// Formats names as "a, b and c". A long list is truncated, as in "a, b, c, d, e and 2 others".
 fn format_list<T: AsRef<str>>(names: &[T]) -> String {
     let shown: Vec<&str> = names.iter().take(LISTED_NAMES_MAX).map(AsRef::as_ref).collect();
     match (shown.split_last(), names.len() - shown.len()) {

@@ -90,10 +90,10 @@ impl HealthPoll {
     }
 
     /// Reports running stores that share a shard but receive no messages from each other. The shard is at risk, because
-    /// those two voters cannot elect a leader if the third one fails.
+    /// two voters that are disconnected cannot elect a leader if the third one fails.
     fn broken_link_problems(&self, shards: &BTreeMap<ShardId, ObservedShard>) -> impl Iterator<Item = Problem> {
-        // Check the latest poll too. `shards` has each shard as of the first poll that found it healthy, and replicas
-        // may have moved since, so that a different shard needs the link.
+        // Also use the shard descriptors from the latest health poll. Those in `shards` may come from an earlier poll,
+        // and a replica may have moved since, so that two stores newly share a shard and must reach each other.
         let latest = LazyCell::new(|| self.shards());
         let unheard = self.store_reports().filter_map(move |health_report| {
             let shares = |other| {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::format_list;
 use crate::types::{Instant, ShardId};
 
-/// Tracks outages across successive diagnoses. An outage lasts as long as every diagnosis finds an unavailable shard.
+/// Tracks outages across successive health checks. An outage lasts as long as every check finds an unavailable shard.
 #[derive(Default)]
 pub struct OutageLog {
     current: Option<Outage>,
@@ -23,7 +23,7 @@ impl OutageLog {
         self.current.is_some()
     }
 
-    /// Records the shards that are `unserved` at `now`, where `since` is when the trouble was first noticed. If an
+    /// Records the shards that are `unserved` at `now`. `since` is when the first sign of the outage was noticed. If an
     /// outage starts or ends, returns the event's time and text. The text is meant to follow a node's name.
     pub fn update(&mut self, since: Instant, now: Instant, unserved: BTreeSet<ShardId>) -> Option<(Instant, String)> {
         if unserved.is_empty() {

@@ -62,7 +62,7 @@ impl HealthPoll {
     }
 
     /// Reports problems with `label`, the top-level location label: stores that lack it or spell a value differently,
-    /// or shards that would not survive the loss of one such failure domain.
+    /// or shards that would lose their quorum if all stores with one value of the label (one zone, for example) failed.
     fn failure_domain_problem(&self, label: &str, shards: &BTreeMap<ShardId, ObservedShard>) -> Option<Problem> {
         let place = |store: StoreId| {
             let mut labels = self.stores.get(&store)?.0.labels.iter();

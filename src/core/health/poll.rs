@@ -43,7 +43,7 @@ pub struct HealthPoll {
     pub stores: BTreeMap<StoreId, (StoreInfo, PollResponse)>,
     /// The voters of Prophet's group, each with its status and the time since the leader last heard from it.
     pub members: Vec<(MemberInfo, MemberPollStatus, Option<Duration>)>,
-    /// The shard routes, as Prophet or the polling node knew them before the poll.
+    /// The shard routes, as Prophet or the node that runs the health poll knew them beforehand.
     pub routes: Vec<ShardRoute>,
     /// The addresses that the polling node cannot reach, each with the error.
     pub unreachable: Vec<(String, String)>,
@@ -86,7 +86,7 @@ impl HealthPoll {
         stores.iter().map(votes).max().unwrap_or_default()
     }
 
-    /// Whether `store` responded to the poll.
+    /// Whether `store` responded to the health poll.
     pub fn has_responded(&self, store: StoreId) -> bool {
         self.store_report(store).is_some() || matches!(self.stores.get(&store), Some((_, PollResponse::NoReport)))
     }

@@ -36,8 +36,8 @@ impl Diagnosis {
     }
 
     /// Whether the node of `store` should report ready although it has not rejoined, because otherwise no node would
-    /// serve clients. Only one node does so, and only while another is known to be out of service, so a Kubernetes
-    /// disruption budget still allows no eviction.
+    /// serve clients. Only one node makes this exception, and only while another node is known to be unready. A
+    /// Kubernetes disruption budget therefore still sees an unready pod, and allows no eviction.
     pub fn must_serve_before_rejoin(&self, store: StoreId) -> bool {
         let Some((own, _)) = self.poll.stores.get(&store) else { return false };
         let nodes = self.poll.node_reports();
@@ -55,9 +55,11 @@ impl Diagnosis {
         self.poll.stores.values().map(|(info, _)| info)
     }
 
-    /// Returns the reason why the shard `seen` lacks a healthy replica because of the node of `own`, if it does.
+    /// Returns the reason why the shard `observed` lacks a healthy replica, if the cause is this node, whose store is
+    /// `own`.
     fn shard_blocker(&self, seen: &ObservedShard, own: &StoreInfo) -> Option<&'static str> {
-        // Match by name or by address, since a restarted container may have changed either one.
+        // Recognise this node's earlier stores by name or by address, since a restarted container may have changed
+        // either one.
         let was_here = |info: &StoreInfo| info.name == own.name || info.raft_address == own.raft_address;
         let is_earlier = |store| {
             !self.poll.has_responded(store) && self.poll.stores.get(&store).is_some_and(|(info, _)| was_here(info))
@@ -69,8 +71,8 @@ impl Diagnosis {
             return Some("still counts on its earlier data folder");
         }
         if !seen.shard.voters().any(|peer| peer.store == own.id) {
-            // The replica of the node's previous data directory may have been removed before its replacement became a
-            // voter.
+            // The shard has no voter on this node, but may be waiting for one: the replica in the node's previous data
+            // directory may have been removed before its replacement became a voter.
             let wanted = self.poll.settings.as_ref().map_or(0, |settings| settings.max_replicas);
             return (voters < wanted && own.state == StoreState::Up).then_some("has too few voters, and none here");
         }
@@ -105,7 +107,7 @@ impl Diagnosis {
             }
         }
         // A peer whose heartbeats reach Prophet is running, even if this node cannot reach it. A new Prophet leader has
-        // no heartbeats yet, so until then a peer counts as dead if this node cannot connect to it.
+        // no heartbeats yet, so until they arrive, a peer counts as dead if this node cannot connect to it.
         let is_dead = |info: &StoreInfo| {
             let is_unreachable = self.poll.unreachable.iter().any(|(address, _)| *address == info.client_address);
             let has_successor =

@@ -47,8 +47,8 @@ impl ObservedShard {
         }
     }
 
-    /// Whether the shard keeps a healthy quorum if `stores` stop. If the shard has a voter there, the remaining voters
-    /// must also be able to reach each other.
+    /// Whether the shard keeps a healthy quorum if `stores` stop. If the shard has a voter on one of them, the
+    /// remaining voters must also be able to reach each other.
     pub fn survives_without(&self, stores: &[StoreId], poll: &HealthPoll) -> bool {
         let others = || self.shard.voters().map(|peer| peer.store).filter(|store| !stores.contains(store));
         let left: Vec<StoreId> = others().filter(|store| !self.unhealthy_stores.contains(store)).collect();
@@ -60,7 +60,7 @@ impl ObservedShard {
     }
 
     /// Whether a repair may add a voter on one of `stores` that the shard would then need for its quorum. The failed
-    /// voter still counts towards the quorum size until the new one is promoted.
+    /// voter is removed only after the new one is promoted, so the quorum is temporarily larger.
     pub fn may_soon_need(&self, stores: &[StoreId], poll: &HealthPoll) -> bool {
         let is_there = |peer: &Peer| stores.contains(&peer.store);
         let may_get_one = !self.unhealthy_stores.is_empty() && stores.iter().any(|store| poll.has_responded(*store));

@@ -29,19 +29,20 @@ const UNTRUSTED_NETWORK_HELP: &str = "Start all nodes with --secret, or set secu
 /// The leader's decision on a node's request to join Prophet or to register a store.
 pub(super) enum JoinDecision {
     Allowed,
-    /// The node must retry, because the cluster may be adding its first user.
+    /// The node must retry. The cluster may be adding its first user, and once it has users it admits no new node from
+    /// an untrusted network.
     RetryLater,
     Refused(String),
 }
 
-/// Returns the data directories of all members, and of all stores that are not lost or removed.
+/// Returns the ids of the data directories of all Prophet members, and of all stores that are not lost or removed.
 fn known_nodes(meta: &MetaMachine) -> BTreeSet<NodeToken> {
     let stores = meta.stores().values().filter(|store| !store.state.is_gone()).map(|store| store.node);
     stores.chain(meta.members().into_iter().map(|member| member.node)).collect()
 }
 
 impl Prophet {
-    /// Decides whether the data directory `node` may become a member or a store.
+    /// Decides whether the node with the data directory `node` may join Prophet or register a store.
     pub(super) fn check_node_access(&self, meta: &MetaMachine, node: NodeToken) -> JoinDecision {
         planted!(AdmitAnyNode, return JoinDecision::Allowed);
         if self.config.trusts_peers || known_nodes(meta).contains(&node) {
@@ -88,10 +89,10 @@ impl Prophet {
     /// Removes a user. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn remove_user(&mut self, ticket: Ticket, name: String) -> Option<ProphetReply> {
         let users = self.meta()?.users();
-        // A restore that fails early must be able to remove its temporary user, whose token nobody has, even if that is
-        // the last user. The exception does not apply if a first administrator is configured: the restore then needs no
-        // temporary user, and with an empty user list Prophet would recreate that administrator with its original
-        // token, undoing any rotation.
+        // Refuse to remove the last user, which would make all keys public. The temporary user of a restore is exempt:
+        // nobody has its token, so a restore that fails early must be able to remove it. If a first administrator is
+        // configured, there is no exemption. The restore then needs no temporary user, and with an empty user list
+        // Prophet would recreate that administrator with its original token, undoing any rotation.
         if name != User::RESTORE_ADMIN || self.config.first_admin.is_some() {
             let pending = self.pending_user_changes();
             if !self.group.has_applied_own_term() || pending > 0 && users.len() <= pending + 1 {

@@ -17,7 +17,7 @@ const HOT_KEYS_MAX: usize = 16;
 pub(super) struct Traffic {
     /// The latest report of each store that has samples, with its arrival time.
     pub reports: BTreeMap<StoreId, (Activity, Instant)>,
-    /// When the reports are next evaluated. Each evaluation is one round of load-based scheduling.
+    /// When load-based scheduling next evaluates the stores' request samples.
     pub next_round: Instant,
     /// Requests per second of each busy shard, which is one whose rate reaches a fixed fraction of `split-load`.
     pub busy_rates: BTreeMap<ShardId, f64>,
@@ -26,7 +26,8 @@ pub(super) struct Traffic {
     /// The candidate split key of each shard whose request rate exceeds `split-load`.
     pub split_candidates: BTreeMap<ShardId, SplitCandidate>,
     pub hot_keys: Vec<HotKey>,
-    /// Split orders that will be sent in response to the next report from the shard leader's store.
+    /// Load-based splits that are decided but not sent yet. Each is sent in response to the next activity report from
+    /// the store of the shard's leader.
     pub pending_splits: Vec<BoundaryOrder>,
 }
 
@@ -91,7 +92,8 @@ fn rate_of_sample(Activity { window, requests, samples, .. }: &Activity) -> f64 
 /// The merges that this leader is tracking.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MergeTracker {
-    /// Maps both shards of each ordered merge to the right-hand shard and the time of the order.
+    /// The merges that Prophet has told shard leaders to perform. Each merge has an entry for both of its shards, which
+    /// holds the id of the right-hand shard and the time when the merge was requested.
     pub ordered: BTreeMap<ShardId, (ShardId, Instant)>,
     /// The merged shards that this leader has proposed to drop from the metadata, with the time of the proposal.
     pub dropping: BTreeMap<ShardId, Instant>,

@@ -13,8 +13,8 @@ use crate::{planted, probe::probe, types::ReplicaId, wire::MemberInfo};
 const CACHED_ADDRESSES_MAX: usize = 16;
 
 /// Member addresses learned from messages and not yet in the local metadata, because the member moved or joined
-/// recently. Each is paired with the member's metadata entry at that time. Once that entry changes, the metadata is
-/// newer and takes precedence.
+/// recently. Each value holds the learned addresses, and the member's metadata entry when they were learned. Once that
+/// entry changes, the metadata is newer and takes precedence.
 pub(super) type MemberAddressCache = BTreeMap<ReplicaId, (MemberInfo, Option<MemberInfo>)>;
 
 impl Prophet {
@@ -82,7 +82,8 @@ impl Prophet {
     /// Handles an address announcement from a member that knows no leader. A follower forwards it once, so that the
     /// leader can contact that member.
     pub(super) fn handle_announcement(&mut self, from: Box<MemberInfo>, is_forwarded: bool) {
-        // A learner sends no vote requests, so its announcements are the only chance to tell it that it was removed.
+        // Tell a removed member of its removal. A removed voter also learns of it when it requests votes, but a learner
+        // sends nothing except these address announcements.
         let removed = self.meta().and_then(|meta| meta.removed_member(from.id));
         if removed.is_some_and(|removed| removed.node == from.node) {
             return self.notify_removed(from.peer_address, from.id);

@@ -77,8 +77,8 @@ impl Prophet {
     }
 
     /// Replans an admin command, whose last step is `goal`, after another membership change has invalidated its
-    /// operator. The command was validated against a heartbeat, which may predate a change that the administrator had
-    /// already seen.
+    /// operator. The operator was planned from a heartbeat that may predate the other change, so the command itself may
+    /// still be valid.
     pub(super) fn replan_admin_command(&mut self, shard: ShardId, goal: ShardStep) {
         let begun = match goal {
             ShardStep::TransferLeader(peer) => self.transfer_leader(shard, peer.store),
@@ -106,8 +106,8 @@ impl Prophet {
             TransferLeader(shard, store) | RemoveReplica(shard, store) => self.is_being_added(shard, store),
             AddReplica(shard, store) => self.could_host_replica(shard, store),
             RemoveStore(store) => self.known_store_state(store) == Ok(StoreState::Draining),
-            // Never make the client retry `GiveUp`. It is rejected because the store is alive, and a retry would
-            // declare that store lost as soon as it pauses.
+            // Never make the client retry `GiveUp`, which declares a store lost. The command was rejected because the
+            // store is alive, and a retry would succeed as soon as that store misses a few heartbeats.
             Drain(_) | Undrain(_) | GiveUp(_) | RemoveMember(_) => false,
         };
         if is_transient { ProphetReply::RetryLater(why) } else { ProphetReply::Refused(why) }
@@ -194,7 +194,8 @@ impl Prophet {
                 .route
                 .shard
                 .peer_on(store)
-                // A learner could not lead even if it responded, so that case is rejected rather than retried.
+                // Consider only voters. A learner could not lead even if it responded, so a leader transfer to it must
+                // be rejected rather than retried.
                 .filter(|peer| peer.role == PeerRole::Voter)
                 .is_some_and(|peer| is_missed(peer) || self.store_responsiveness(store) != Responsiveness::Responsive)
         })
@@ -239,8 +240,8 @@ impl Prophet {
         if peer.role == PeerRole::Voter && known.voters().count() == 1 {
             return Err(format!("the replica on {store} is the last voter of {shard}"));
         }
-        // Count lagging voters towards the quorum, so that they do not get the command rejected. The removal is sent to
-        // the shard only once enough of them have caught up.
+        // Count lagging voters towards the quorum, so that a temporary lag does not fail the command. This is safe,
+        // because the operator's removal step is held back until enough voters have caught up.
         if !self
             .scheduling_view()
             .is_some_and(|cluster| cluster.keeps_quorum_without(heartbeat, peer, Liveness::Lagging))

@@ -18,16 +18,16 @@ use crate::{
 /// their pages half empty.
 const SPACE_AMPLIFICATION: u64 = 3;
 
-/// A restore leaves `capacity / RESTORE_HEADROOM_DIVISOR` bytes free on top of a disk's reserve, so that the store
-/// still accepts writes.
+/// When replicas are rebuilt after a restore, each store keeps `capacity / RESTORE_HEADROOM_DIVISOR` bytes free in
+/// addition to its `disk-reserve`, so that it still accepts writes.
 const RESTORE_HEADROOM_DIVISOR: u64 = 100;
 
 /// Snapshots of replicas smaller than this many bytes do not count towards `max-snapshot-count`.
 const SMALL_SNAPSHOT_BYTES: u64 = 1 << 20;
 
-/// How long a store that is busy receiving replicas may go without completing one, before placement stops waiting for
-/// it and picks a store in a worse location. This limits lack of progress rather than the total wait, because a limit
-/// on the wait would put most shards of a long drain into other zones.
+/// A new replica waits for the store in the best failure domain while that store is busy receiving other replicas. If
+/// the store completes none of them for this long, Prophet picks a store in a worse location. The total wait is not
+/// limited, because a long drain would then put most replicas into the wrong zone.
 const STUCK_STORE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How full a store's disk is, from best to worst.
@@ -41,8 +41,8 @@ pub(super) enum SpaceLevel {
     Full,
 }
 
-/// The strongest reason not to place leaders on a store, ordered from mildest to worst. Leaders move to stores with a
-/// milder one.
+/// A reason not to place leaders on a store, ordered from mildest to worst. Leaders move to stores with a milder
+/// penalty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LeaderPenalty {
     None,
@@ -53,7 +53,7 @@ pub(super) enum LeaderPenalty {
     Avoided,
     /// The store has a corrupt file. A read that hits a corrupt page would make the node exit.
     Corrupt,
-    /// The store has no free space above its reserve, and rejects writes.
+    /// The store's free space is down to its `disk-reserve`, so it rejects writes.
     Full,
 }
 
@@ -79,11 +79,11 @@ pub struct Cluster<'a> {
     /// All registered stores, with their replicated states.
     pub stores: &'a BTreeMap<StoreId, StoreInfo>,
     /// The number of distinct locations among the Up stores: element `n` counts them by the first `n` location labels.
-    /// Placement is slower if this is empty.
+    /// The counts only let placement skip needless searches, so the slice may be empty.
     pub location_counts: &'a [usize],
-    /// The lowest voter count of any shard, while shards are re-replicating after a restore from volume snapshots. The
-    /// restore destroyed all but one replica of each shard. The disks held those replicas before, so `low-space-ratio`
-    /// must not prevent rebuilding them.
+    /// The lowest voter count of any shard, while replicas are being rebuilt after a restore from volume snapshots.
+    /// Shards with this few voters may get a replica even on a store above `low-space-ratio`: the restore destroyed all
+    /// but one replica of each shard, and the disks had room for those replicas before.
     pub restore_min_voters: Option<usize>,
     /// The leader's in-memory state, built from heartbeats.
     pub view: &'a ClusterView,
@@ -178,8 +178,9 @@ impl Cluster<'_> {
     pub(super) fn must_shed_replicas(&self, store: StoreId) -> bool {
         let free = |heard: &ReportedStore, available: u64| {
             let going = self.view.operators.outgoing_shards(store).map(|shard| self.view.shard_size(shard));
-            // Count the growth since the previous heartbeat as free. Several disks may fill up together, and this delay
-            // gives the target stores one heartbeat to report that they are full too.
+            // Count the space used since the previous heartbeat as free, so that a store sheds replicas one heartbeat
+            // after it becomes full. Several disks may fill up together, and the delay lets the target stores report
+            // that they are full too.
             going.chain([heard.reclaimable.bytes, heard.newly_used_bytes]).fold(available, u64::saturating_add)
         };
         self.space_level_with_free(store, free) == SpaceLevel::Full
@@ -215,8 +216,8 @@ impl Cluster<'_> {
     }
 
     /// Returns the labels that define failure domains for replica placement. If `location-labels` is unset, this is the
-    /// zone label, provided that all Up stores have it. Only if there is a label does `location_counts` have more than
-    /// one element.
+    /// zone label, provided that all Up stores have it. `location_counts` has more than one element exactly if a label
+    /// applies.
     pub fn location_labels(&self) -> &[String] {
         self.settings.placement_labels(self.location_counts.len() > 1)
     }
@@ -229,11 +230,12 @@ impl Cluster<'_> {
         others.map(|other| labels - shared(other)).min().unwrap_or(labels)
     }
 
-    /// Whether some Up store might be better isolated from `others` than the given `isolation`.
+    /// Whether some Up store might be in a failure domain that is further from `others` than the given
+    /// [`isolation`](Self::isolation).
     ///
-    /// A store with that isolation shares a prefix of its labels with the nearest of `others`, so a better store needs
-    /// a prefix of that length which none of them has. This runs for every shard heartbeat, so it only compares the
-    /// numbers of distinct locations.
+    /// For example, a replica that shares a zone with one of `others` can only be improved if the cluster has more
+    /// zones than `others` occupy. This runs for every shard heartbeat, so it compares such counts instead of examining
+    /// each store.
     pub fn may_improve_isolation(&self, isolation: usize, others: impl Iterator<Item = StoreId>) -> bool {
         let labels = self.location_labels().len() - isolation;
         if labels == 0 {
@@ -341,10 +343,11 @@ impl Cluster<'_> {
     }
 
     /// Whether the store has space for a new replica of `shard`. An under-replicated shard is better than a disk that
-    /// rejects writes, so only a restore may use a store that [is full](Self::is_full), and only up to the store's
-    /// reserve.
+    /// rejects writes, so a store that [is full](Self::is_full) is used only to rebuild replicas after a restore, and
+    /// never beyond its `disk-reserve`.
     pub(super) fn has_space_for(&self, shard: &Shard, store: StoreId) -> bool {
-        // Space may run out, so every shard gets its second replica before any gets its third.
+        // After a restore, only the shards with the fewest voters may use full stores. Space may run out, so every
+        // shard must get its second replica before any gets its third.
         let voters = shard.voters().count();
         let regains =
             self.restore_min_voters.is_some_and(|fewest| voters <= fewest) && voters < self.settings.max_replicas;

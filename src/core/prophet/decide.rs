@@ -62,8 +62,8 @@ impl Prophet {
                 && most(self.leader.view().stores.len(), stores())
     }
 
-    /// Advances the shard's operator, or runs the checkers to create one. Returns the order to send to the shard's
-    /// leader, if any.
+    /// Advances the shard's operator, or runs the checkers to create one. Returns the operator step to send to the
+    /// shard's leader, if any.
     pub(super) fn advance_shard(&mut self, shard: ShardId) -> Option<ShardOrder> {
         let view = self.leader.view_mut();
         let heartbeat = view.shards.get(&shard)?;
@@ -84,8 +84,8 @@ impl Prophet {
         self.take_order(shard)
     }
 
-    /// Returns the order to send for `shard` now. An order that is unsafe for now stays marked as unsent, because it
-    /// may become safe long before the shard's next heartbeat.
+    /// Returns the operator step to send to the leader of `shard` now. A step that is not safe yet stays marked as
+    /// unsent, so that it goes out as soon as it becomes safe, without waiting for the shard's next heartbeat.
     fn take_order(&mut self, shard: ShardId) -> Option<ShardOrder> {
         let order = self.next_safe_order(shard);
         let is_withheld = order.is_none() && self.leader.view().operators.get(shard).is_some();
@@ -93,7 +93,8 @@ impl Prophet {
         order
     }
 
-    /// Returns the next order of the shard's operator, or `None` if there is none or it is unsafe to send now.
+    /// Returns the next step of the shard's operator as an order to the shard's leader, or `None` if there is none or
+    /// it is unsafe to send now.
     fn next_safe_order(&self, shard: ShardId) -> Option<ShardOrder> {
         let operator = self.leader.view().operators.get(shard)?;
         let order = operator.order(shard);
@@ -160,7 +161,8 @@ impl Prophet {
     }
 
     /// Runs the checkers again on some shards whose repair is blocked. Called after an operator has advanced, which may
-    /// have freed a target store, so that these shards need not wait for the next [patrol](Self::patrol).
+    /// have freed a target store, so that these shards need not wait for the next [periodic check of all
+    /// shards](Self::patrol).
     pub(super) fn recheck_blocked(&mut self) {
         if self.has_enough_heartbeats() {
             let blocked: Vec<_> = self.leader.view().blocked.keys().copied().take(RECHECK_BATCH_SIZE).collect();
@@ -168,8 +170,8 @@ impl Prophet {
         }
     }
 
-    /// Moves the next [patrol](Self::patrol) of all shards up to the next scheduling round. Called after proposing that
-    /// a store is Down: the change is applied by then, so repairs can start.
+    /// Makes the [periodic check of all shards](Self::patrol) run in the next scheduling round. Called after proposing
+    /// that a store is Down: the change is applied by then, so repairs can start.
     pub(super) fn patrol_soon(&mut self) {
         self.next_patrol = self.next_patrol.min(self.now + SCHEDULE_INTERVAL);
     }
@@ -241,7 +243,7 @@ impl Prophet {
         self.next_ready.trace_events.push(TraceEvent::Decision(kind, decision));
     }
 
-    /// Returns the unsent orders for the shards whose leader is on `store`.
+    /// Returns the operator steps that are still to be sent to the shards whose leader is on `store`.
     pub(super) fn unsent_orders(&mut self, store: StoreId) -> Vec<ShardOrder> {
         let leads = |shard: &ShardId| {
             let leader = self.leader.view().shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
@@ -251,7 +253,8 @@ impl Prophet {
         fetched.into_iter().filter_map(|shard| self.take_order(shard)).collect()
     }
 
-    /// Cancels operators that are unsafe or have timed out, then runs the patrol and the balancing schedulers.
+    /// Cancels operators that are unsafe or have timed out, then runs the periodic check of all shards and the
+    /// balancing schedulers.
     pub(super) fn schedule(&mut self) {
         let weakening = self
             .leader
@@ -260,8 +263,8 @@ impl Prophet {
             .running()
             .filter(|(shard, operator)| self.removes_live_voter_first(**shard, operator));
         for shard in weakening.map(|(shard, _)| *shard).collect::<Vec<_>>() {
-            // Cancelling leaves the shard with a surplus voter, and the replica checker then removes the one that is
-            // down.
+            // The operator would remove a live voter while another voter is down. Cancelling it leaves the shard with a
+            // surplus voter, and the replica checker then removes the one that is down.
             self.leader.view_mut().operators.cancel(shard, "the store of another voter is down", self.now);
         }
         let Some(meta) = self.group.machine() else { return };
@@ -274,12 +277,14 @@ impl Prophet {
         };
         operators.expire(self.now, catch_up, |shard, peer| match peer {
             peer if !in_use(peer.store) => Some("the target store is not in use any more"),
-            // The store cannot distinguish the quarantined replica from the new one until the old one is removed.
+            // Match the quarantined replica by its exact id. A report without a readable id may concern an older
+            // replica of the shard on the same store, and must not cancel the operator.
             peer if self.leader.view().is_quarantined_by_id(shard, peer) => Some("its new replica is quarantined"),
-            // The new replica holds nothing of value yet, so choosing another store is faster than waiting for this
-            // one.
+            // The target store has stopped sending heartbeats. The new replica holds nothing of value yet, so choose
+            // another store instead of waiting.
             peer if !is_heard(peer.store) => Some("the target store is silent"),
-            // Cancelling frees the shard for another operator, so that a checker can remove the replica.
+            // The new replica does not respond to its leader. A shard has only one operator at a time, so cancel this
+            // one to let a checker remove that replica.
             peer if self.is_replica_down(shard, peer.replica) => Some("its new replica is silent"),
             _ => None,
         });

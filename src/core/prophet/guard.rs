@@ -61,7 +61,8 @@ impl Cluster<'_> {
 }
 
 impl Prophet {
-    /// Whether it is safe to send `order` now.
+    /// Whether the operator step in `order` is safe to send now. A removal must leave a live quorum, and a learner is
+    /// promoted only once the replicated metadata lists it.
     pub(super) fn is_order_safe(&self, order: &ShardOrder) -> bool {
         let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return false };
         match order.step {
@@ -72,7 +73,8 @@ impl Prophet {
             ShardStep::Put(peer) => {
                 let is_saved = meta.shards().get(&order.shard).is_some_and(|shard| shard.peer(peer.replica).is_some());
                 planted!(RemoveNeededStore, let is_saved = true);
-                // An operator on a lost or removed store is not cancelled until the next tick, so check here too.
+                // Never add or promote a replica on a lost or removed store. Such an operator is cancelled, but only at
+                // the next tick.
                 let is_gone = self.is_store_gone(peer.store);
                 planted!(PromoteOnRemovedStore, let is_gone = false);
                 !is_gone && (peer.role == PeerRole::Learner || is_saved)
@@ -97,7 +99,8 @@ impl Prophet {
         if !KeyRange::all().subtract(ranges).is_empty() {
             return Err(format!("a new shard has not reported yet, and may have a replica on {store}"));
         }
-        // The metadata may be missing a voter after a recovery of Prophet, or if an older build wrote it.
+        // Require a live leader for every shard, since only its heartbeats prove where the replicas are. The metadata
+        // may lack a voter after a recovery of Prophet, or if an older build wrote it.
         if let Some(Shard { id, .. }) = meta.shards().values().find(|shard| !self.has_live_leader(shard)) {
             return Err(format!("{id} has no leader that Prophet knows of, and may have a replica on {store}"));
         }

@@ -37,8 +37,8 @@ impl Prophet {
             |heartbeat| {
                 let shard = &heartbeat.route.shard;
                 let has_learner = shard.peers.iter().any(|peer| peer.role == PeerRole::Learner);
-                // A surplus voter is removed once the others have caught up, so that repair needs no target store
-                // either.
+                // A shard with a surplus voter needs no target store: the surplus voter is removed once the others have
+                // caught up.
                 let has_surplus = shard.voters().count() > cluster.settings.max_replicas;
                 let takes_it =
                     |store: &StoreId| shard.peer_on(*store).is_none() && cluster.has_space_for(shard, *store);

@@ -1,4 +1,4 @@
-//! Invariants of a Prophet member, asserted after each turn. A failed assertion makes the node exit.
+//! Invariants of a Prophet member, asserted after each ready cycle. A failed assertion makes the node exit.
 
 use super::Prophet;
 use crate::types::Role;

@@ -130,11 +130,10 @@ pub enum Send {
 pub enum MemberExit {
     /// The member was permanently removed from the group.
     Removed,
-    /// The member was replaced by one with another data directory, or dropped by a recovery. Its node rejoins under a
-    /// new id.
+    /// The member was replaced by one with another data directory, or dropped when Prophet recovered from a quorum
+    /// loss. Its node rejoins under a new id.
     Replaced,
-    /// The node founded a second cluster although it belongs to the given one, and no other node has joined the second
-    /// cluster.
+    /// The node belongs to the given cluster, but is running a second, small cluster that was bootstrapped by mistake.
     SecondCluster(ClusterId),
     /// The member's log has diverged from the leader's.
     Forked(Fork),
@@ -181,8 +180,9 @@ impl ProphetConfig {
     /// Builds Prophet's configuration from the node's.
     pub fn new(config: &Config) -> ProphetConfig {
         ProphetConfig {
-            // Prophet always has heartbeats to handle, so its group never quiesces. Followers get commit updates
-            // eagerly, because a new leader responds from its applied state.
+            // Prophet always has heartbeats to handle, so its group never quiesces. The leader broadcasts each new
+            // commit index immediately, because a follower that becomes leader responds from its applied state, which
+            // should be fresh.
             group: GroupConfig { quiesce_after_ticks: 0, broadcasts_commit: true, ..GroupConfig::new(config) },
             addresses: config.prophet.prophet_node.then(|| {
                 let prophet = &config.prophet;
@@ -199,7 +199,7 @@ impl ProphetConfig {
     }
 }
 
-/// Prophet's state as a node publishes it.
+/// The state of Prophet's group that a member publishes to the other tasks of its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProphetStatus {
     /// The cluster id.

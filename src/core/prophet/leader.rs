@@ -31,8 +31,8 @@ impl LeaderSlot {
         self.0.as_mut()
     }
 
-    /// Returns the leader state, and panics on a follower. Only the leader serves requests and makes decisions, so that
-    /// code may assume the leadership.
+    /// Returns the leader state, and panics on a follower. Request handlers and schedulers can call this safely,
+    /// because they run only on the leader.
     pub fn get(&self) -> &LeaderState {
         self.0.as_ref().expect("only the leader decides")
     }
@@ -53,7 +53,7 @@ impl LeaderSlot {
 /// The in-memory state of one term as Prophet's leader.
 pub(super) struct LeaderState {
     view: ClusterView,
-    /// Shards whose operator has an order that has not been sent in a heartbeat response yet.
+    /// Shards whose operator's current step has not been sent to the shard's leader in a heartbeat response yet.
     unsent_shards: BTreeSet<ShardId>,
     /// Ids that this leader has reserved from the replicated counter and not allocated yet.
     reserved_ids: Range<u64>,
@@ -68,7 +68,7 @@ pub(super) struct LeaderState {
     pub has_restored_shards: bool,
     /// The shard at which the patrol (the periodic check of all shards) resumes. `None` between patrols.
     patrol_cursor: Option<ShardId>,
-    /// The search progress of each scheduler.
+    /// How far each balancing scheduler has got in its scan of the stores.
     scheduler_scans: [scheduler::StoreScan; scheduler::ALL.len()],
 }
 
@@ -168,7 +168,7 @@ impl LeaderState {
         part
     }
 
-    /// Returns the search progress of the `nth` scheduler in [`scheduler::ALL`].
+    /// Returns how far the `nth` scheduler in [`scheduler::ALL`] has got in its scan of the stores.
     pub fn scheduler_scan(&mut self, nth: usize) -> &mut scheduler::StoreScan {
         &mut self.scheduler_scans[nth]
     }

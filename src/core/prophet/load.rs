@@ -43,7 +43,8 @@ fn median_split_key(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
 }
 
 impl Prophet {
-    /// Records a store's activity report, and returns the split and merge orders for the shards that it leads.
+    /// Records a store's report of request samples and idle shards. Returns the splits and merges that the store must
+    /// start for the shards it leads.
     pub(super) fn handle_activity(&mut self, mut activity: Activity) -> Vec<BoundaryOrder> {
         let store = activity.store;
         if !self.leader.view().stores.contains_key(&store) {

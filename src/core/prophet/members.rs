@@ -58,7 +58,8 @@ impl Prophet {
         if meta.is_data_dir_removed(member.node) {
             return Some(JoinReply::removed());
         }
-        // Check access before replacing a member of the same name, so that a rejected node cannot remove anyone.
+        // Check access first. A joining node may replace the member that has its name, and an unauthorised node must
+        // not be able to evict a member that way.
         match self.check_node_access(meta, member.node) {
             JoinDecision::Allowed => {}
             JoinDecision::RetryLater => {

@@ -19,7 +19,7 @@ use crate::{
 
 /// Maximum number of shards involved in merges at the same time.
 const MERGING_SHARDS_MAX: Threshold<usize> = threshold!("merging-shards", 256);
-/// A merge may be ordered again if it has not been reported after this many shard heartbeat intervals.
+/// Prophet may request a merge again if no heartbeat has shown its result after this many shard heartbeat intervals.
 const MERGE_TIMEOUT_HEARTBEATS: u32 = 3;
 
 /// The id and first key of a shard that was merged away.
@@ -48,7 +48,7 @@ impl Prophet {
     }
 
     /// Whether a reported shard was merged away. If the metadata does not record that yet, also appends the shard to
-    /// `ended`.
+    /// `merged`.
     pub(super) fn detect_merged(&mut self, shard: &Shard, ended: &mut Vec<MergedShard>) -> bool {
         let Some(meta) = self.meta() else { return false };
         if meta.dropped_start_key(shard.id).is_some() {
@@ -72,8 +72,8 @@ impl Prophet {
             && self.is_allocated(shard.id.0)
     }
 
-    /// Detects merges from a store's leaderless replicas. Such a replica may be the only evidence of a merge, or a
-    /// leftover from one.
+    /// Detects merges from a store's leaderless replicas. Such a replica may have absorbed its neighbour before any
+    /// leader reported the merge, or may belong to a shard that was itself merged away.
     pub(super) fn detect_leaderless_merges(&mut self, replicas: &[LeaderlessReplica]) {
         let Some(meta) = self.meta() else { return };
         let mut grown = Vec::new();
@@ -156,14 +156,15 @@ impl Prophet {
         }
     }
 
-    /// Returns merge orders for the eligible `idle` shards led by `store`. No shard takes part in two merges at once.
+    /// Returns the merges that `store` must start for the eligible `idle` shards that it leads. No shard takes part in
+    /// two merges at once.
     pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<BoundaryOrder> {
         let now = self.now;
         let interval = self.shard_heartbeat_interval();
         let patience = interval * MERGE_TIMEOUT_HEARTBEATS;
         self.leader.view_mut().merges.ordered.retain(|_, (_, since)| now.since(*since) < patience);
         self.leader.view_mut().merges.dropping.retain(|_, since| now.since(*since) < patience * 10);
-        // A new leader does not know yet which shards are busy.
+        // A new Prophet leader merges nothing at first, because it does not know yet which shards are busy.
         if !self.has_enough_heartbeats() || now.since(self.leader.view().leader_since) < patience {
             return Vec::new();
         }
@@ -191,7 +192,7 @@ impl Prophet {
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
         // Never merge away a boundary from `initial_split_keys`. Prophet must check that itself, because shards created
-        // by an older build do not record that their boundary is pinned.
+        // by an older build do not record that their boundary must be kept.
         let is_initial = meta.is_initial_shard(known, &self.config.initial_split_keys);
         planted!(MergePinned, let is_initial = false);
         if ordered.len() >= MERGING_SHARDS_MAX.get() || settings.merge_after.is_zero() || is_initial {

@@ -83,7 +83,8 @@ const SCHEDULE_INTERVAL: Duration = Duration::from_millis(100);
 /// A request that is waiting for a proposal to be applied, or for a quorum to confirm the leadership.
 enum PendingRequest {
     Register(Ticket),
-    /// A heartbeat from an unknown store, which only a confirmed leader may reject.
+    /// A heartbeat from an unknown store. A rejected store exits, so the rejection waits until a quorum has confirmed
+    /// that this member still leads.
     UnknownStore(Ticket, NodeToken, StoreHeartbeat, Vec<LeaderlessReplica>),
     PolicyRead(Ticket, policy::PolicyQuery),
     Join(Ticket, MemberInfo),
@@ -108,7 +109,7 @@ pub struct Prophet {
     leader: LeaderSlot,
     /// The requests that wait for a proposal or a leadership check, by the token that raft reports the outcome with.
     pending: BTreeMap<u64, PendingRequest>,
-    /// The counter from which the keys of `pending` are drawn.
+    /// The counter that gives each raft proposal or leadership check its token, the key in `pending`.
     next_token: u64,
     now: Instant,
     ticks: u64,
@@ -197,7 +198,8 @@ impl Prophet {
     /// Processes one input. Never blocks and never reads the disk.
     pub fn step(&mut self, now: Instant, input: Input) {
         self.now = self.now.max(now);
-        // A sole voter is already the leader when it is opened, so check before the first input too.
+        // A sole voter is already the leader when it is opened, so create its leader state before handling the first
+        // input.
         self.sync_leader_state();
         // Propose the first administrator before handling the input, so that no request can create another first user
         // ahead of it.
@@ -352,9 +354,9 @@ impl Prophet {
         let had_metadata = self.meta().is_some();
         let ready = self.group.ready(batch)?;
         if !had_metadata && self.is_migrating() {
-            // This member has joined a cluster that runs an older release. Discard the snapshot without acknowledging
-            // it, so that the member never becomes a voter that the quorum depends on, or a leader that migrates the
-            // other members.
+            // The first raft snapshot shows that this member has joined a cluster that runs an older release. Discard
+            // the snapshot without acknowledging it. Otherwise the member could become a voter that the quorum depends
+            // on, or a leader that migrates the metadata to a version that the other members cannot read.
             *batch = Batch::new(batch.view().clone());
             self.exit_reason = Some(MemberExit::OldCluster);
             return Ok(ProphetReady::default());
@@ -500,7 +502,8 @@ impl Prophet {
 
     /// Returns why this member has left the group, if it has. The driver then stops.
     pub fn exit_reason(&self) -> Option<MemberExit> {
-        // The surviving member of a restore keeps running even if its own log contains its removal.
+        // A member that is rebuilding Prophet as its only member keeps running, even if its old log contains its own
+        // removal.
         if self.survivor.is_some() {
             return None;
         }

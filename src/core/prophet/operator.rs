@@ -91,7 +91,7 @@ pub enum OperatorProgress {
 }
 
 impl Operator {
-    /// Returns the order that tells the shard's leader to execute the current step.
+    /// Returns the message that tells the shard's leader to execute the current step.
     pub fn order(&self, shard: ShardId) -> ShardOrder {
         ShardOrder { shard, conf_ver: self.conf_ver, step: self.steps[self.steps_done] }
     }
@@ -105,7 +105,8 @@ impl Operator {
             self.step_started_at = now;
         }
         match self.steps.get(self.steps_done) {
-            // An unrelated change may have had the effect of the last step. That counts as finished too.
+            // All steps are done. `conf_ver` is not checked, since it does not matter whether this operator or an
+            // unrelated change achieved the last step.
             None => OperatorProgress::Finished,
             Some(_) if conf_ver == self.conf_ver => OperatorProgress::Running,
             Some(_) => OperatorProgress::Superseded,
@@ -251,7 +252,7 @@ impl Operators {
         Some(outcome)
     }
 
-    /// Cancels the operator of `shard`, for the reason `why`.
+    /// Cancels the operator of `shard`, for the given `reason`.
     pub fn cancel(&mut self, shard: ShardId, why: &str, now: Instant) {
         self.end(shard, OperatorOutcome::Cancelled, Some(why), now);
     }
@@ -268,7 +269,8 @@ impl Operators {
         self.recent.truncate(RECENT_OPERATORS_MAX);
     }
 
-    /// Cancels operators whose current step has timed out, and those for whose new replica `is_lost` returns a reason.
+    /// Cancels operators whose current step has timed out, and those whose new replica has failed. `failure_reason`
+    /// returns the reason for such a replica.
     pub fn expire(
         &mut self,
         now: Instant,

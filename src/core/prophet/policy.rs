@@ -54,7 +54,8 @@ impl Prophet {
         let reply = match question {
             PolicyQuery::Settings => return ProphetReply::Settings(Box::new(meta.settings().clone())),
             PolicyQuery::Users => ProphetReply::Users(Some(meta.users().to_vec())),
-            // Reject unknown stores: one that missed Prophet's recovery may have newer users than Prophet does.
+            // Send no policy to an unknown store. If that store was absent while Prophet recovered from a quorum loss,
+            // its cached users may be newer than Prophet's, and must not be overwritten.
             PolicyQuery::Policy(node) if meta.store_of(node).is_none_or(|store| store.state.is_gone()) => {
                 return ProphetReply::Refused("this data folder has no store in use".into());
             }

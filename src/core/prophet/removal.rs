@@ -1,5 +1,5 @@
 //! Removes members from Prophet's group, either at an administrator's request or because a member lost its data
-//! directory and is being replaced. Also detects when a node has founded a second cluster by mistake.
+//! directory and is being replaced. Also detects when a node has bootstrapped a second cluster by mistake.
 //!
 //! A member is removed only if the other voters form a healthy quorum without it. The member is notified immediately,
 //! and again whenever it contacts a member that knows of the removal. Its node then rejoins, unless an administrator
@@ -20,9 +20,9 @@ const REPLACE_AFTER_TIMEOUTS: u32 = 3;
 /// Number of election timeouts after which a new leader has had a response from every running member.
 const LEADER_WARMUP_TIMEOUTS: u32 = 2;
 
-/// A cluster that has ever had this many stores is established: its members never exit because another cluster claims
-/// their address. A smaller cluster may have been founded by mistake. It has no quorum without its founder, so it stops
-/// as a whole when the founder exits.
+/// A cluster that has ever had this many stores is established: its Prophet members keep running even if another
+/// cluster sends them raft messages as its own members. In a smaller cluster the member exits, because that cluster was
+/// probably bootstrapped by mistake. Such a cluster has no quorum without its first node, so it then stops as a whole.
 #[doc(hidden)]
 pub const ESTABLISHED_CLUSTER_STORES: usize = 3;
 
@@ -73,9 +73,9 @@ impl Prophet {
         JoinReply::RetryLater(removed.err().unwrap_or_else(|| "the lost replica is removed first".into()))
     }
 
-    /// Handles a notice from another member that `replica` was removed. A leader ignores the notice, because a leader
-    /// transfers its leadership before it is removed. If it was partitioned at the time, it will step down, contact the
-    /// others, and be notified again.
+    /// Handles a notice from another member that `replica` was removed. A leader ignores the notice, because a member
+    /// is never removed while it leads. A deposed leader that has not noticed yet will step down, contact the other
+    /// members, and be notified again.
     pub(super) fn handle_removal_notice(&mut self, replica: ReplicaId, how: MemberExit) {
         if replica == self.group.replica() && !self.group.is_leader() {
             self.exit_reason = Some(how);
@@ -101,7 +101,8 @@ impl Prophet {
     }
 
     fn propose_removal(&mut self, ticket: Option<Ticket>, member: MemberInfo, reason: String) -> Result<(), String> {
-        // Only an administrator's removal has a ticket.
+        // Only a removal that an administrator requested has a sender to respond to, and only that removal is
+        // permanent.
         let may_return = ticket.is_none();
         let command = if may_return { Command::ReplaceMember(member.id) } else { Command::RemoveMember(member.id) };
         if !self.propose(PendingRequest::RemoveMember(ticket, member), &command) {
@@ -129,9 +130,9 @@ impl Prophet {
     }
 
     /// Handles a message from the cluster `other`, which has a member at this node's address. That suggests that this
-    /// node belongs to `other`, lost its data directory, and founded or joined a second cluster instead of rejoining,
-    /// so the member stops. An established cluster ignores the message, since the sender is more likely a leftover of
-    /// an earlier cluster at the same addresses.
+    /// node belongs to `other`, lost its data directory, and bootstrapped or joined a second cluster instead of
+    /// rejoining, so the member stops. An established cluster ignores the message, since the sender is more likely a
+    /// leftover of an earlier cluster at the same addresses.
     pub(super) fn handle_foreign_cluster(&mut self, other: ClusterId) {
         let Some(meta) = self.meta() else { return };
         let is_other = !other.is_none() && other != meta.cluster();

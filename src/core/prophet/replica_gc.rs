@@ -21,7 +21,7 @@ use crate::{
 
 impl Prophet {
     /// Returns the parts of `range` that are served by a shard whose leader is alive and has reported since `since`,
-    /// and whose rows supersede those of `epoch`.
+    /// and whose data supersedes that of a replica at `epoch`.
     fn served_ranges(&self, range: &KeyRange, epoch: Epoch, since: Instant) -> Vec<KeyRange> {
         let (Some(meta), view) = (self.meta(), self.leader.view()) else { return Vec::new() };
         let first = meta.shard_of(&range.start).filter(|first| first.range.start < range.start);
@@ -34,8 +34,8 @@ impl Prophet {
         served.collect()
     }
 
-    /// Returns the keys that `store` may delete from the orphaned ranges in its last heartbeat, because shards serve
-    /// them.
+    /// Returns the key ranges that `store` may delete from its orphaned ranges (rows kept from former replicas),
+    /// because live shards serve those keys.
     pub(super) fn served_keys(&self, store: StoreId) -> Vec<ServedKeys> {
         let Some(ReportedStore { orphaned_ranges, received_at, .. }) = self.leader.view().stores.get(&store) else {
             return Vec::new();
@@ -48,7 +48,7 @@ impl Prophet {
         served
     }
 
-    /// Returns the replicas in `asks` that a newer membership excludes and that are safe to destroy. Replicas of
+    /// Returns the replicas in `queries` that a newer membership excludes and that are safe to destroy. Replicas of
     /// unknown shards are never reported as removed.
     pub(super) fn removed_replicas(&self, node: NodeToken, asks: &[MembershipQuery]) -> Vec<Removal> {
         let store = self.meta().and_then(|meta| meta.store_of(node)).map(|store| store.id);
@@ -84,12 +84,14 @@ impl Prophet {
         asks.iter().filter_map(judge).collect()
     }
 
-    /// Whether a replica that is no longer a member may be destroyed. Uses the key range that its store reported in
-    /// `heard`, or else `known`, which is a lower bound for that range.
+    /// Whether a replica that is no longer a member may be destroyed. That depends on whether live shards serve its
+    /// keys. Uses the replica's key range from the store's `report`, or else `known`, which that range is known to
+    /// include.
     fn may_destroy(&self, replica: ReplicaId, heard: Option<&ReportedStore>, known: &KeyRange) -> bool {
         let reported = heard.and_then(|heard| heard.leaderless.iter().find(|own| own.replica == replica));
-        // Destroying a replica keeps its unserved rows as an orphaned range, but loses its unapplied log entries. A
-        // restore must preserve the writes in those entries.
+        // When a store destroys a replica, it keeps the rows that no shard serves, but discards the unapplied log
+        // entries. A restore must preserve the writes in those entries, so it keeps the replica until all of its keys
+        // are served.
         let needs_log = self.is_restoring() && self.meta().is_some_and(|meta| meta.predates_restore(replica));
         planted!(RestoreAbsorberFirst, let needs_log = false);
         let (range, epoch) = match reported {
@@ -105,9 +107,9 @@ impl Prophet {
         range.subtract(served).is_empty()
     }
 
-    /// Decides on a replica whose id the store cannot read. If the shard has no member on that store, the replica is a
-    /// former member, so a removal that carries the last allocated id covers it. This is also safe for a newly added
-    /// replica that Prophet does not know about yet: it can never serve, and will be replaced.
+    /// Returns a removal for a corrupt replica whose id `store` cannot read, if the shard has no member on that store.
+    /// The removal carries the last allocated id, so it applies to any earlier replica. If the replica was in fact
+    /// added too recently for Prophet to know, removing it is still safe: it can never serve, and will be replaced.
     fn unknown_replica_removal(&self, store: StoreId, known: &Shard) -> Option<Removal> {
         let removal = Removal { shard: known.id, replica: self.last_allocated_id()?, epoch: known.epoch };
         known.peer_on(store).is_none().then_some(removal)

@@ -159,7 +159,8 @@ impl Prophet {
         let clash = meta.stores().values().find(|known| known.raft_address == info.raft_address);
         if let Some(known) = clash {
             probe!(Prophet, "a new store registers at the address of an old one");
-            // Not an error: the node at this address lost its data directory, and is returning as a new store.
+            // A duplicate address is not an error: the node at this address lost its data directory, and is returning
+            // as a new store.
             log::warn!(old = known.full_name(), address = known.raft_address, "a new data folder at a known address");
         }
         if meta.stores().values().filter(|store| !store.state.is_gone()).count() >= STORES_MAX {
@@ -302,15 +303,15 @@ impl Prophet {
         let may_free_a_store = heartbeats.iter().any(is_of_operator);
         for heartbeat in heartbeats {
             let Shard { id, epoch, .. } = heartbeat.route.shard;
-            // Ignore a shard leader whose replica predates the restore in progress, because its data directory has
-            // missed that restore.
+            // Ignore a shard leader whose replica predates the restore in progress. The restore recreates every shard
+            // with new replicas, so this leader runs on a data directory that was not restored.
             let is_fenced = heartbeat.route.leader.is_some_and(|leader| self.predates_restore(&leader));
             if is_fenced || self.detect_merged(&heartbeat.route.shard, &mut ended) {
                 continue;
             }
             let known = self.meta().and_then(|meta| meta.shards().get(&id)).map(|shard| shard.epoch);
-            // An unknown shard must come from a split, so its id must have been allocated. A new leader may not know of
-            // the allocation yet, and will then accept a later heartbeat.
+            // Ignore a heartbeat with a stale epoch, or from an unknown shard whose id was never allocated for a split.
+            // If a new Prophet leader has merely not applied the allocation yet, it will accept a later heartbeat.
             let is_wrong = known.map_or(!self.is_allocated(id.0), |known| epoch.is_older_than(known));
             if is_wrong || !self.leader.view_mut().record_shard_heartbeat(heartbeat) {
                 probe!(Prophet, "Prophet gets an outdated heartbeat of a shard");

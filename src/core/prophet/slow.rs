@@ -29,7 +29,8 @@ impl Prophet {
         let Some(cluster) = self.scheduling_view() else { return };
         let settings = &cluster.settings;
         let has_preference = !settings.prefer_leaders.is_empty();
-        // If no preferred store is fit to lead, the other stores lead, and network latency must count for them again.
+        // While `prefer-leaders` is in effect, long round trips do not make a store slow. If no preferred store is fit
+        // to lead, the other stores lead instead, so the normal latency limit must apply to them again.
         let is_preference_met =
             has_preference && cluster.usable_stores().any(|store| cluster.leader_penalty(store) == LeaderPenalty::None);
         let mut stores = Vec::new();
@@ -64,8 +65,8 @@ impl Prophet {
         };
         let own = handicap(self.group.replica())
             .filter(|(own, ..)| matches!(own, LeaderPenalty::Slow | LeaderPenalty::Avoided));
-        // Wait after an election: the previous leader may have stepped down to be removed, and must not get the
-        // leadership back first.
+        // Do not transfer right after an election. The previous leader may have stepped down so that it can be removed
+        // from the group, and must not get the leadership back before that removal.
         let due = self
             .leader
             .view()

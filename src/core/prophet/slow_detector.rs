@@ -16,8 +16,8 @@ use crate::{
 
 /// How long a latency report stays valid. A store reports every second while it has something to report.
 const REPORT_TTL: Duration = Duration::from_secs(4);
-/// How long a store's latency must exceed the limit before the store is marked slow. If the whole cluster slows down,
-/// the other stores have reported that by then, and none is singled out.
+/// How long a store's latency must exceed the limit before the store is marked slow. The delay gives all stores time to
+/// report a cluster-wide slowdown, so that the first to report is not singled out.
 const SUSPICION_PERIOD: Duration = Duration::from_secs(4);
 /// How long a slow store must be fast before the mark is cleared. Doubles with each relapse, up to
 /// `PROBATION_DOUBLINGS_MAX` times.
@@ -28,8 +28,8 @@ const RELAPSE_RESET_AFTER: Duration = Duration::from_secs(3600);
 /// Round-trip times up to this value do not make a store slow when `prefer-leaders` applies. An administrator who sets
 /// that preference is assumed to know about such distances.
 const PREFERRED_ROUND_TRIP_MAX: Duration = Duration::from_millis(150);
-/// When no further store may be marked slow, a store takes over another's mark only if its latency is this many times
-/// higher. Prevents flapping between stores with similar latencies.
+/// Fewer than half of the stores may be marked slow. At that limit, a further store replaces a marked one only if its
+/// latency is this many times higher. Prevents flapping between stores with similar latencies.
 const DISPLACING_FACTOR: u32 = 2;
 
 /// The administrator's preference about placing leaders on a store.
@@ -37,7 +37,7 @@ const DISPLACING_FACTOR: u32 = 2;
 pub(super) enum LeaderPreference {
     /// No preference applies.
     Neutral,
-    /// `prefer-leaders` decides whether the store leads.
+    /// The `prefer-leaders` setting decides whether the store leads, so moderate network latency does not make it slow.
     ByPreference,
     /// The store is listed in `avoid-leaders`.
     Avoided,
@@ -49,6 +49,7 @@ type StorePreferences = [(StoreId, LeaderPreference)];
 /// The cause of a store's slowness, with the store's latency and the cluster's median latency.
 type Slowness = (SlowCause, (Duration, Duration));
 
+/// A store whose latency has exceeded the limit, and that is marked slow or may be marked soon.
 #[derive(Clone, Debug)]
 struct Suspect {
     slowness: Slowness,
@@ -101,8 +102,9 @@ impl SlowStoreDetector {
             let delay = |store| self.reports.get(store).map_or(Duration::ZERO, |(report, _)| report.delays[nth]);
             let mut usual = median(stores.iter().map(|(store, _)| delay(store)));
             if cause == SlowCause::Network {
-                // If most stores are listed in `avoid-leaders` and share one remote site, the median round trip is
-                // short while all other stores measure long ones. So also take the median of the stores that may lead.
+                // If most stores are listed in `avoid-leaders` and share one remote site, their short round trips set
+                // the median, and every store that may lead would look slow. So use the median of the stores that may
+                // lead if it is higher.
                 let wanted = stores.iter().filter(|(_, placement)| *placement != LeaderPreference::Avoided);
                 usual = usual.max(median(wanted.map(|(store, _)| delay(store))));
             }
@@ -161,7 +163,8 @@ impl SlowStoreDetector {
             let Some(mildest) = mildest.filter(|mildest| harm(mildest) * DISPLACING_FACTOR < harm(&worst)) else {
                 return news;
             };
-            // A displaced store that is still slow remains a suspect, so that it receives no leaders.
+            // The mildest store loses its slow mark to the worst one. If it is still over the latency limit, keep it as
+            // a suspect, so that balancing moves no leaders to it.
             if found.contains_key(&mildest) {
                 self.suspects.entry(mildest).and_modify(|suspect| suspect.slow_since = None);
             } else {
@@ -245,7 +248,8 @@ mod tests {
         let distant = (Neutral, 1, 30);
         let slow_disk = (Neutral, 200, 1);
         let avoided = (Avoided, 900, 1);
-        // The third store is distant, or avoided with a slow disk, or on probation.
+        // In each case the third store is marked slow first. It then stays distant, stays slow but avoided, or
+        // recovers.
         let cases = [(distant, distant, slow_disk), (avoided, avoided, distant), (slow_disk, FAST, slow_disk)];
         for (before, after, slower) in cases {
             let conditions = &mut SlowStoreDetector::default();

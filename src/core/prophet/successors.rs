@@ -19,7 +19,7 @@ use crate::{
 };
 
 impl Prophet {
-    /// Maps each store whose node now runs another store to that successor.
+    /// Maps each store whose node has restarted with another data directory to the store that the node now runs.
     pub(super) fn successor_stores(&self) -> BTreeMap<StoreId, StoreId> {
         let in_use = || self.meta().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_gone());
         let mut latest: BTreeMap<_, &ReportedStore> = BTreeMap::new();
@@ -29,12 +29,13 @@ impl Prophet {
         }
         let successor = |old: &StoreInfo| {
             let new = latest.get(&old.name_and_address()).filter(|new| new.info.id != old.id)?;
-            // Require that the old heartbeats stopped before the new ones began. Two live nodes with the same
-            // configuration both keep sending them.
+            // Require that the old store's heartbeats stopped before the new store's began. Otherwise these may be two
+            // live nodes that were given the same name and address.
             let has_ended =
                 self.leader.view().stores.get(&old.id).is_none_or(|old| old.received_at < new.first_received_at);
-            // An older store may be the successor too, if its data directory has come back. Require a timeout then,
-            // since the node's latest heartbeat may just be the old directory's last one.
+            // A store with a lower id can be the successor too, if the node has returned to an earlier data directory.
+            // In that case wait until the other store has timed out, since the heartbeat from the earlier directory may
+            // merely have been delayed.
             let is_missed = self.store_responsiveness(old.id) != Responsiveness::Responsive
                 && self.leader.view().is_alive(new.info.id, self.now);
             (has_ended && new.info.id > old.id || is_missed).then_some((old.id, new.info.id))
@@ -42,13 +43,15 @@ impl Prophet {
         in_use().filter_map(successor).collect()
     }
 
-    /// Returns the state in which to register `new`, or `None` while a drain of its predecessor may be in the log but
-    /// unapplied. The state is part of the registration, so a store that should be draining never receives a replica.
+    /// Returns the state in which to register `new`: Draining if the node's previous store is being drained, and Up
+    /// otherwise. Returns `None` while a drain of that store may be in the log but unapplied. The state is part of the
+    /// registration, so a store that should be draining never receives a replica.
     pub(super) fn initial_store_state(&self, new: &StoreInfo) -> Option<StoreState> {
         let stores = self.meta()?.stores().values();
         let earlier = stores.filter(|old| !old.state.is_gone() && old.name_and_address() == new.name_and_address());
         let successors = self.successor_stores();
-        // Inherit from the store that ran most recently, since the administrator's last command applied to that one.
+        // Inherit the draining state from the node's most recent store, since the administrator's last `drain` or
+        // `undrain` applied to that one.
         let Some(old) = earlier.max_by_key(|old| (!successors.contains_key(&old.id), old.id)) else {
             return Some(StoreState::Up);
         };

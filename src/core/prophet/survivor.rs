@@ -27,8 +27,8 @@ pub(super) enum SurvivorState {
     Recovering(Ticket, Box<ClusterKnowledge>),
     /// Restoring from volume snapshots: the member applies its log, then follows the restore plan.
     Restoring(Box<RestorePlan>),
-    /// The last write batch contains the new group, which the next [`Prophet::ready`] opens. Holds the ticket of the
-    /// recovery request to respond to, if any.
+    /// The last write batch contains the new single-member group, which the next [`Prophet::ready`] opens. Holds the
+    /// handle for responding to the recovery request, if any.
     GroupWritten(Option<Ticket>),
 }
 
@@ -71,8 +71,8 @@ impl Prophet {
         self.store_heartbeat_interval() * 2 + HEARTBEAT_RETRY_DELAY
     }
 
-    /// Responds with what this member knows about the cluster: its metadata and, while it has no leader, the stores
-    /// that sent it heartbeats.
+    /// Responds with what this member knows about the cluster, for rebuilding Prophet after a quorum loss: its metadata
+    /// and, while it has no leader, the stores that sent it heartbeats.
     pub(super) fn knowledge_reply(&self) -> ProphetReply {
         let Some((meta, own)) = self.meta().zip(self.own_info()) else { return ProphetReply::NotLeader(None) };
         let mut knowledge = meta.knowledge();
@@ -117,8 +117,8 @@ impl Prophet {
         }
         let members = self.meta().map(|meta| meta.members()).unwrap_or_default();
         let voters = || members.iter().filter(|member| member.voter);
-        // The request may be stale. A member that has joined since under a lost node's name has a higher id, and is not
-        // lost.
+        // The request may be stale: a new member may have joined under the name of a lost node since it was sent. Such
+        // a member has a higher id than any in the request, and does not count as lost.
         let newest = knowledge.members.iter().map(|member| member.id).max();
         let is_lost = |member: &MemberInfo| lost.contains(&member.name) && newest.is_none_or(|id| member.id <= id);
         let are_left = 2 * voters().filter(|member| !is_lost(member)).count() > voters().count();
@@ -173,7 +173,7 @@ impl Prophet {
         let Some(mut machine) = self.meta().cloned() else { return Ok(()) };
         let (own, ticket) = match survivor {
             SurvivorState::Recovering(ticket, knowledge) => {
-                // The member's own log may have contained its removal.
+                // The member has no metadata entry if the log that it has just applied contained its own removal.
                 let Some(own) = self.own_info() else { return Ok(()) };
                 planted!(RecoverAlone, let knowledge = Box::<ClusterKnowledge>::default());
                 machine.merge_knowledge(*knowledge, batch)?;

@@ -19,8 +19,9 @@ impl Prophet {
         self.meta().is_some_and(|meta| migrate::is_pre_migration(meta.version()))
     }
 
-    /// Whether this member is the leader and may serve `request`. Raising the version requires a store, so a migrating
-    /// cluster that has none yet still accepts a registration.
+    /// Whether this member is the leader and may serve `request`. While metadata from an older release is being
+    /// migrated, no requests are served. The exception is the registration of the first store, without which the
+    /// migration cannot finish.
     pub(super) fn may_serve(&self, request: &ProphetRequest) -> bool {
         let Some(meta) = self.meta().filter(|_| self.group.is_leader()) else { return false };
         !self.is_migrating() || meta.stores().is_empty() && matches!(request, ProphetRequest::Register(_))

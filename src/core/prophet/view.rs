@@ -34,10 +34,11 @@ pub struct ReportedStore {
     pub orphaned_ranges: Vec<LeaderlessReplica>,
     /// Shards that Prophet asked about for a recovery, and for which the store has no data.
     pub shards_without_data: Vec<ShardId>,
-    /// Total bytes of the replicas that were being added to the store at the heartbeat, or were ordered since.
+    /// Total bytes of the replicas that operators were adding to the store when its heartbeat arrived, or have begun to
+    /// add since.
     pub(super) incoming_bytes: u64,
-    /// When the store last made progress: the latest heartbeat at which it had no incoming replicas, or after which one
-    /// completed.
+    /// When the store last made progress in receiving replicas: the time of its latest heartbeat at which no replica
+    /// was incoming, or after which an incoming replica became a voter.
     pub(super) last_progress_at: Instant,
     /// Space of removed replicas that the store has not reported as free yet.
     pub(super) reclaimable: ReclaimableSpace,
@@ -45,7 +46,7 @@ pub struct ReportedStore {
     pub(super) newly_used_bytes: u64,
     /// When the heartbeat arrived.
     pub received_at: Instant,
-    /// When the first heartbeat of the store's current incarnation arrived.
+    /// When the first heartbeat since the store's last restart arrived.
     pub(super) first_received_at: Instant,
     /// Whether this heartbeat has been proposed for saving in the replicated metadata.
     is_persisted: bool,
@@ -112,7 +113,8 @@ pub struct ClusterView {
     pub operators: Operators,
     /// Shards that need a repair which cannot start now, with the reason.
     pub blocked: BTreeMap<ShardId, String>,
-    /// The lowest voter count of any shard. Only tracked after a restore has recovered all shards.
+    /// The lowest voter count of any shard. Tracked only while replicas are being rebuilt after a restore from volume
+    /// snapshots.
     pub fewest_voters: usize,
     /// Recent scheduling decisions with their times, newest first. Shown to administrators.
     pub decisions: VecDeque<(Instant, String)>,
@@ -340,7 +342,8 @@ fn record_voter_moves(stores: &mut BTreeMap<StoreId, ReportedStore>, before: &Sh
     }
     for removed in before.voters().filter(|peer| after.peer(peer.replica).is_none()) {
         if let Some(heard) = stores.get_mut(&removed.store) {
-            // The removal happened up to one heartbeat interval after the store's last heartbeat.
+            // Add one heartbeat interval to the deadline, since the replica may have been removed that long after the
+            // store's last heartbeat.
             let until = heard.received_at + heard.info.heartbeat_interval().saturating_add(SPACE_RECLAIM_TIME);
             heard.reclaimable =
                 ReclaimableSpace { bytes: heard.reclaimable.bytes.saturating_add(heartbeat.size), until };

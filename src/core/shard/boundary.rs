@@ -11,15 +11,16 @@ use crate::{
 
 /// Returns a valid key for splitting `range` at or near `wanted`.
 ///
-/// The result is `wanted` itself, unless that would separate a key from its [buckets](super::buckets). In that case the
-/// boundary moves before the key or, failing that, after the buckets. Returns `None` if no such position is inside the
-/// range, or if it is [the head of an etcd keyspace](is_etcd_head).
+/// The result is `wanted` itself, unless that would separate a key from its [buckets](super::buckets), the internal
+/// rows just after it that store its write ids. In that case the boundary moves before the key or, failing that, after
+/// the buckets. Returns `None` if no such position is inside the range, or if it is [the head row of an etcd
+/// keyspace](is_etcd_head), which must stay with the row before it because every etcd commit writes both.
 pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
     let is_legal = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head(key);
     for key in WriteId::keys_separated_by(wanted).filter(|key| range.contains(key)) {
-        // If the key has no buckets yet, avoid only the resume positions that scans return (the key plus zero bytes).
-        // Clients may store any number of their own keys where the buckets would sort, and such a shard must still
-        // split.
+        // A key may later get buckets (rows just after it that store its write ids). Until it has some, avoid only a
+        // boundary of the form key plus zero bytes, which scans return as a resume position. Avoiding the whole range
+        // of possible buckets could make a shard unsplittable, since clients may store any number of keys there.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
         let needs_buckets = |head: RowHeader| is_position || head.row.writes.has_spilled();
         if WriteId::is_bucket(wanted) || RowHeader::read(view, key)?.is_some_and(needs_buckets) {

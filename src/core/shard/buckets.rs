@@ -22,15 +22,16 @@ use crate::{
     wire::{BusyKey, ConditionResult, WriteId},
 };
 
-/// The number of write ids in a key's row above which new ids spill into buckets. It is small because every write to
-/// the key copies them.
+/// The number of write ids that a key's own row holds before further ids spill into buckets (separate overflow rows).
+/// The limit is small because every write to the key rewrites the ids in its row.
 const INLINE_WRITE_IDS_MAX: Threshold<usize> = threshold!("row-write-ids", 16);
 
-/// The retry delay in milliseconds for a write whose id lacks its idempotency key (its *name*), when the written key's
-/// buckets can only be searched by name.
+/// The retry delay in milliseconds for a write from a node that has not learned of cluster version 18. Its write id
+/// lacks the idempotency key, which is needed to find an earlier attempt in the key's overflow rows.
 const UNNAMED_ID_RETRY_MILLIS: u64 = 1000;
 
-/// A decoded bucket row, which holds write ids that have spilled from a busy key.
+/// A decoded bucket: an internal overflow row that holds write ids which do not fit into the row of a frequently
+/// written key.
 pub(super) struct Bucket {
     key: Bytes,
     row: Row,
@@ -40,15 +41,17 @@ pub(super) struct Bucket {
 impl Bucket {
     /// Returns the milliseconds until the bucket can accept another write id, or `None` if it can at `time`.
     fn millis_until_room(&self, time: u64) -> Option<u64> {
-        // A client's key may collide with the bucket's key, and be locked briefly.
+        // A client's key may collide with the key of this internal row. If a transaction has locked it, retry after a
+        // millisecond.
         self.row.writes.millis_until_room(time).or(self.row.lock.as_ref().map(|_| 1))
     }
 }
 
 impl KvMachine {
-    /// Looks up an earlier attempt of the write `id` in `writes`, from the row of `key`, and in the key's buckets.
-    /// Returns that attempt's id and result, if any. Rejects the write if an earlier attempt cannot be ruled out, if a
-    /// different request has used its idempotency key, or if there is no room to store its id.
+    /// Looks up an earlier attempt of the write `id` in `writes`, from the row of `key`, and in the key's buckets (its
+    /// overflow rows for write ids). Returns that attempt's id and result, if any. Rejects the write if an earlier
+    /// attempt cannot be ruled out, if a different request has used its idempotency key, or if there is no room to
+    /// store its id.
     pub(super) fn find_write(
         &mut self,
         key: &[u8],
@@ -64,8 +67,9 @@ impl KvMachine {
         let mut wait = writes.millis_until_room(time);
         let mut wait_for_lookup = None;
         let own = BucketSelector::for_id(id);
-        // Search both kinds of buckets: an attempt from before the upgrade to cluster version 18 was stored by its
-        // request hash, since its id did not include the idempotency key.
+        // Search the overflow row that the idempotency key selects, and the one that the request hash selects. An
+        // attempt from before the upgrade to cluster version 18 was stored by its hash, since its id did not include
+        // the idempotency key.
         for (by, form) in [(BucketSelector::Name, id), (BucketSelector::Hash, id.without_name())] {
             let spilled_for = writes.spill_millis_left(by, time);
             let spills = by == own && self.should_spill(id, writes);
@@ -89,7 +93,8 @@ impl KvMachine {
             }
             has_conflict |= bucket.row.writes.has_conflict(id, time);
             if spills {
-                // `None` means that there is room now, and compares below every `Some`.
+                // Wait only until the key's row or the bucket has room for the id. `None` means that there is room now,
+                // and `min` prefers it to any `Some`.
                 wait = wait.min(bucket.millis_until_room(time));
             }
         }
@@ -99,8 +104,8 @@ impl KvMachine {
         Ok(wait_for_lookup.or(wait).map_or(Ok(None), |millis| Err(key_busy_reply(millis))))
     }
 
-    /// Returns the bucket that should store the new write `id` of `key`, or `None` if it belongs in `writes`, in the
-    /// key's own row.
+    /// Returns the bucket (overflow row) that should store the new write `id` of `key`, or `None` if it belongs in
+    /// `writes`, in the key's own row.
     pub(super) fn bucket_to_spill(
         &mut self,
         key: &[u8],
@@ -112,7 +117,8 @@ impl KvMachine {
         Ok(bucket.filter(|bucket| bucket.millis_until_room(self.service_time()).is_none()))
     }
 
-    /// Writes a bucket that [`record_write_id`] has updated. Returns the bucket's key and its expiry in shard time.
+    /// Writes a bucket (an overflow row of write ids) that [`record_write_id`] has updated. Returns the bucket's key
+    /// and its expiry in shard time.
     pub(super) fn write_bucket(&mut self, Bucket { key, row, stats }: Bucket, batch: &mut Batch) -> (Bytes, u64) {
         probe!(Retries, "a busy key spills an id into a bucket");
         let stored = RowSummary::with_stats(stats, row.content.as_ref());
@@ -124,7 +130,8 @@ impl KvMachine {
         id.may_spill() && writes.count(self.service_time()) >= INLINE_WRITE_IDS_MAX.get()
     }
 
-    /// Reads the bucket for the write `id` of `key`. Returns `None` if the bucket is in another shard.
+    /// Reads the bucket (overflow row) in which the write `id` of `key` belongs. Returns `None` if the bucket is in
+    /// another shard.
     fn bucket(&mut self, key: &[u8], id: WriteId, batch: &mut Batch) -> Result<Option<Bucket>, EngineError> {
         let key = id.bucket(key);
         if !self.shard.range.contains(&key) {
@@ -135,7 +142,8 @@ impl KvMachine {
     }
 }
 
-/// Records a write that is applied at `time` in `bucket` if there is one, and otherwise in the key's own `writes`.
+/// Records the id and result of a write that is applied at `time`, for deduplicating retries. They go into the overflow
+/// row `bucket` if there is one, and otherwise into the key's own `writes`.
 pub(super) fn record_write_id(
     writes: &mut RecentWrites,
     bucket: Option<&mut Bucket>,

@@ -15,7 +15,7 @@ use crate::planted;
 
 impl KvMachine {
     /// Applies [`super::Command::SetClock`]. The command changes no key, so it needs no epoch check and also applies to
-    /// a frozen shard.
+    /// a shard that is frozen for a merge.
     pub(super) fn set_clock(&mut self, time: u64, ends_outage: bool, wall: Option<WallTime>) -> Reply {
         planted!(OutageAgesIds, let ends_outage = false);
         let clock = self.clock.get_or_insert_default();
@@ -34,7 +34,8 @@ impl KvMachine {
         Reply::Done
     }
 
-    /// Returns whether the logged wall-clock offsets are still close to those that `wall` implies at shard time `time`.
+    /// Returns whether the replicated offsets between shard time and Unix time are still accurate, given that the
+    /// voters' clocks show `wall` at shard time `time`.
     pub(crate) fn offsets_match(&self, time: u64, wall: WallTime) -> bool {
         let Some(ClockState { earliest_offset: Some(low), latest_offset: Some(high), .. }) = self.clock else {
             return false;
@@ -49,7 +50,8 @@ impl KvMachine {
         Some(clock.earliest_offset?.max(clock.latest_offset?) + OFFSET_TOLERANCE_MILLIS)
     }
 
-    /// Returns whether wall-clock offsets are logged, so that a leader can measure downtime.
+    /// Returns whether the offsets between shard time and Unix time are known. A new leader needs them to measure how
+    /// long the shard was down.
     pub(crate) fn has_offsets(&self) -> bool {
         self.offset_max().is_some()
     }
@@ -60,8 +62,8 @@ impl KvMachine {
     }
 
     /// Returns an upper bound for the Unix time in milliseconds at shard time `time`, or `None` if the offsets are
-    /// unknown. TTLs that are exported with this timestamp can later be reduced by the time since then, without
-    /// expiring early.
+    /// unknown. An export stamps remaining TTLs with this time, and a restore subtracts the time that has passed since.
+    /// Using an upper bound ensures that no key expires early.
     pub fn unix_millis_upper_bound(&self, time: u64) -> Option<u64> {
         self.offset_max().map(|offset| time.saturating_add_signed(offset))
     }
@@ -72,7 +74,8 @@ impl KvMachine {
         Some(time.saturating_add_signed(self.clock?.agreed_offset?))
     }
 
-    /// Returns the total outage time in milliseconds, by which the service time lags behind the shard time.
+    /// Returns the total time in milliseconds during which the shard could not accept writes. This time does not count
+    /// towards the expiry of write ids and client sessions.
     pub(crate) fn outage_millis(&self) -> u64 {
         self.clock.map_or(0, |clock| clock.outage_millis)
     }
@@ -82,8 +85,9 @@ impl KvMachine {
         self.time - self.outage_millis()
     }
 
-    /// Advances a copy of a frozen machine to `time`. The elapsed time counts as an outage: TTLs keep running while a
-    /// shard is frozen, but it accepts no retries.
+    /// Advances the clock of a shard that is frozen for a merge to `time`, in a copy of its state machine. TTLs keep
+    /// running meanwhile. The elapsed time counts as an outage, so write ids do not age, because clients cannot retry
+    /// on a frozen shard.
     pub(crate) fn advance_frozen(&mut self, time: u64) {
         let passed = time.saturating_sub(self.time);
         self.time += passed;
@@ -101,7 +105,8 @@ impl KvMachine {
         }
     }
 
-    /// Returns this recovered machine with the shard time and clock state of `source`.
+    /// Returns this machine, which replaces `source` after a quorum loss, with the shard time and clock state of
+    /// `source`.
     pub(crate) fn with_clock_from(self, source: &KvMachine) -> KvMachine {
         KvMachine { time: source.time, clock: source.clock, ..self }
     }

@@ -77,14 +77,15 @@ pub enum Command {
     Freeze {
         /// The shard's epoch version at proposal time.
         epoch_version: u64,
-        /// The shard stats that the proposer found small enough to merge. The command is a no-op if they have changed.
+        /// The shard's size and checksum when the proposer found it small enough to merge. The command is a no-op if
+        /// they have changed.
         sums: ShardStats,
     },
-    /// Take over the keys of the frozen right neighbour.
+    /// Merge in the right neighbour, which has stopped serving requests, by taking over its keys.
     Absorb {
-        /// The state machine and rows of the frozen shard.
+        /// The state machine and rows of the right neighbour, which is frozen for the merge.
         right: Box<FrozenShard>,
-        /// This shard's time at proposal, in milliseconds. Zero if neither shard has a clock.
+        /// This shard's time at proposal, in milliseconds. Zero if neither shard has started its TTL clock.
         time: u64,
     },
     /// Pin the boundary at the shard's start key, so that no automatic merge removes it.
@@ -97,7 +98,8 @@ pub enum Command {
         /// The shard's epoch version after the merge that is being confirmed.
         epoch_version: u64,
     },
-    /// Raise the revision, so that later writes get versions of at least this generation.
+    /// Raise the shard's revision, so that the high bits (the generation) of later key versions are at least
+    /// `generation`. A restore from a backup uses this to avoid reusing versions.
     RaiseGeneration {
         /// The shard's epoch version at proposal time.
         epoch_version: u64,
@@ -139,7 +141,8 @@ impl ProposalContext {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// The result of a single-key write. The second field is the shard time at which something in the row expires, if
-    /// ever. The third is the key and expiry time of the bucket that stores the write's id, if any.
+    /// ever. The third is the key and expiry time of the overflow row that stores the write's id, if the id did not fit
+    /// into the key's own row.
     Written(Written, Option<u64>, Option<Box<(Bytes, u64)>>),
     /// The split was prepared.
     SplitPrepared,
@@ -153,17 +156,19 @@ pub enum Reply {
     /// Nothing changed, because the membership or range has changed since the proposal. Contains the current
     /// descriptor.
     StaleEpoch(Shard),
-    /// Nothing changed, because the key cannot currently store or look up another write id.
+    /// Nothing changed, because the write cannot be deduplicated now: the key has no room for another write id, or its
+    /// stored ids cannot be searched.
     KeyIsBusy(BusyKey),
     /// Nothing changed, because the client session may already have used this sequence number.
     StaleSequenceNumber(StaleNumber),
     /// Nothing changed, because a different request to the key has used the same `Idempotency-Key`.
     IdempotencyKeyReused,
-    /// Nothing changed, because this key is locked by this transaction.
+    /// Nothing changed, because the given key is locked by the given transaction.
     Locked(Bytes, LockOwner),
     /// The result of a step of a transaction.
     Transacted(Box<Transacted>),
-    /// Nothing changed, because earlier transactions in this log entry have used up its budget for copying rows.
+    /// Nothing changed, because earlier transactions in the same log entry have reached the limit on the bytes of rows
+    /// that one entry may read and rewrite.
     EntryBudgetExceeded,
     /// The range was deleted up to `end`.
     RangeDeleted {

@@ -12,21 +12,22 @@ use crate::{
     wire::TxnId,
 };
 
-/// How long a commit is retained, in milliseconds of the shard's service time. The transaction's coordinator has given
-/// up by then.
+/// How long a shard remembers that a transaction has committed, in milliseconds, excluding outages. The transaction's
+/// coordinator has given up by then.
 const RETENTION_MILLIS: u64 = 10_000;
-/// The maximum number of commit bitmaps retained. On a hot shard, each bitmap holds up to 64 commits.
+/// The maximum number of bitmaps of committed transactions that a shard retains. Each bitmap records up to 64 commits.
 const BLOCKS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
-/// How many of the newest commit bitmaps are searched for the one that covers a new commit. A miss only wastes space on
-/// a duplicate bitmap.
+/// When a transaction commits, this many of the newest bitmaps of committed transactions are searched for the one that
+/// covers its id. A miss only wastes space on a duplicate bitmap.
 const BLOCKS_SEARCHED: Threshold<usize> = threshold!("commit-blocks-searched", 16);
 
-/// The recent commits of a shard.
+/// The transactions that a shard has recently committed, so that a coordinator can learn the outcome after a lost
+/// response.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecentCommits {
     /// The bitmaps of committed transactions, oldest first.
     blocks: VecDeque<CommitBitmap>,
-    /// An upper bound for the shard's revision after any commit that is not tracked.
+    /// The revision up to which commits may have been forgotten. All commits at later revisions are tracked.
     floor: u64,
 }
 
@@ -38,7 +39,7 @@ struct CommitBitmap {
     bits: u64,
     /// The shard's revision after the last commit in this bitmap.
     revision: u64,
-    /// The shard's service time at the last commit in this bitmap, in milliseconds.
+    /// The shard's service time (its clock minus outages) at the last commit in this bitmap, in milliseconds.
     time: u64,
 }
 

@@ -18,9 +18,10 @@ impl KvMachine {
         let mut watch_events = std::mem::take(&mut self.watch_events);
         watch_events.retain(|changed| changed.revision <= earlier.revision);
         let undone = std::mem::replace(self, KvMachine { watch_events, ..earlier.reset_recent_history() });
-        // Keep the recent removals and commits. Otherwise every uncached row would fail the transactions that watch a
-        // missing key or query their outcome. An undone commit is safe to keep, since it is in the log and is applied
-        // again.
+        // Keep the in-memory records of recent key removals and transaction commits. An entry is rolled back and
+        // repeated whenever it needs an uncached row, and losing the records each time would fail transactions that
+        // watch a missing key or query their outcome. A commit that was rolled back can stay recorded, since it is
+        // applied again.
         if is_repeated {
             self.removals = undone.removals.truncate_after(self.revision);
             self.commits = undone.commits;
@@ -58,17 +59,18 @@ impl KvMachine {
     }
 }
 
-/// Returns the version of a corrupt value, if a plain write can replace it. Returns `None` if the row has a long
-/// header, which is stored with the corrupt value and which the write would have to read.
+/// Returns the version of a corrupt value, from the first bytes of the row that the B-tree keeps. Returns `None` if the
+/// row's header is longer than those bytes. A plain write then cannot replace the value, since it would have to read
+/// the header.
 pub fn readable_version(damaged: &CorruptValue) -> Option<u64> {
     let outline = damaged.visible_summary();
     let (row, _) = Row::decode_header(&outline.prefix[..outline.prefix.len().min(outline.bytes)]).ok()?;
     Some(row.content?.version)
 }
 
-/// Rebuilds the row of `key` that has this `hash` and begins with `start`, if it differs from the current row only in
-/// its header. A replica may keep a long value under an old header, while a raft snapshot delivers it under the current
-/// one.
+/// Rebuilds another replica's corrupt copy of the row of `key`, by joining the header in `start` with the local value.
+/// Returns `None` unless the result has the given `hash`. The headers can differ because one replica may still store a
+/// long value with an old header, while another received it in a raft snapshot with the current one.
 pub fn rebuild_with_header(view: &View, key: &[u8], hash: u64, start: &[u8]) -> Result<Option<Bytes>, EngineError> {
     let Some(row) = view.get(Table::Data, key)? else { return Ok(None) };
     let rebuilt = Bytes::from([row_header_bytes(start), &row[row_header_bytes(&row).len()..]].concat());

@@ -31,7 +31,8 @@ use crate::{
 /// Without this margin, every read in a shard with constantly expiring keys would wait for a commit.
 pub(crate) const EXPIRY_GRACE_MILLIS: u64 = 10;
 
-/// The shard does not own the key in this view, or there is no such replica.
+/// The error for a read of a key that the shard does not own in the engine snapshot being read, or of a replica that
+/// does not exist there.
 #[derive(Debug, PartialEq, Eq)]
 pub struct NotOwned;
 
@@ -39,8 +40,8 @@ pub struct NotOwned;
 type KeyPage = (Vec<Bytes>, Option<Bytes>);
 
 impl KvMachine {
-    /// Returns whether this shard's rows are current, so that reads and consistent snapshots may use them. The keys of
-    /// a frozen shard may already have changed in its left neighbour.
+    /// Returns whether this shard's rows are current, so that reads and consistent snapshots may use them. A shard that
+    /// is frozen for a merge is not, because its left neighbour may already have taken over and changed its keys.
     #[inline]
     pub(crate) fn is_serving(&self) -> bool {
         planted!(FrozenReads, return true);
@@ -48,14 +49,16 @@ impl KvMachine {
     }
 }
 
-/// Read access to one shard in an engine view. The shard descriptor is loaded once, and shared by all reads of a turn.
+/// Read access to one shard in a [`View`], a snapshot of the storage engine. The shard descriptor is loaded once, and
+/// shared by all reads of a ready cycle.
 pub struct ShardView<'a> {
     /// The underlying engine view.
     pub view: &'a View,
     shard: ShardId,
     /// The applied index and the state machine, loaded from the view on first use.
     machine: OnceCell<Result<Option<(u64, KvMachine)>, EngineError>>,
-    /// The applied index and the state machine, if the caller supplied them. Takes precedence over `machine`.
+    /// The applied index and the replica's in-memory state machine, if the caller passed them in to avoid loading them
+    /// from the view. Takes precedence over `machine`.
     supplied_machine: Option<(u64, &'a KvMachine)>,
     /// Whether a raft snapshot is replacing the replica's rows in this view. Loaded on first use.
     pub(crate) is_installing: OnceCell<bool>,
@@ -79,7 +82,8 @@ impl<'a> ShardView<'a> {
     }
 
     /// Returns the state machine if the shard serves `key` in this view. Every row read goes through this check. A
-    /// frozen shard serves no keys, and neither does a replica with a partly installed raft snapshot.
+    /// shard that is frozen for a merge serves no keys, and neither does a replica with a partly installed raft
+    /// snapshot.
     #[inline]
     pub(super) fn machine_serving(&self, key: &[u8]) -> Result<Option<&KvMachine>, EngineError> {
         if self.is_installing()? {
@@ -90,8 +94,8 @@ impl<'a> ShardView<'a> {
         Ok(machine.filter(|machine| machine.is_serving() && machine.shard().range.contains(key)))
     }
 
-    /// Returns whether a raft snapshot is being installed. The installation record is committed with the snapshot's
-    /// rows, so the view itself shows it.
+    /// Returns whether a raft snapshot is being installed. The record of the installation is committed together with
+    /// the snapshot's rows, so any view that contains some of those rows contains the record too.
     #[inline]
     fn is_installing(&self) -> Result<bool, EngineError> {
         planted!(ReadDuringInstall, return Ok(false));
@@ -111,7 +115,7 @@ impl<'a> ShardView<'a> {
         Ok(self.machine()?.map_or(0, |(applied, _)| applied))
     }
 
-    /// Returns the shard time in this view, see [`KvMachine::time`].
+    /// Returns the shard time (the clock by which TTLs expire) in this view, see [`KvMachine::time`].
     pub fn time(&self) -> Result<u64, EngineError> {
         Ok(self.machine()?.map_or(0, |(_, machine)| machine.time()))
     }
@@ -320,8 +324,9 @@ impl<'a> ShardView<'a> {
 }
 
 impl Row {
-    /// Returns whether this row of `key` is internal: only a primary lock or a bucket of write ids. A client's key may
-    /// collide with such a key, but then it has a value, or the lock of a transaction that may write one.
+    /// Returns whether this row of `key` is internal and must be hidden from clients: it holds only a transaction's
+    /// primary lock, or the write ids of another key. A client's key may collide with an internal key, but its row then
+    /// has a value, or the lock of a transaction that may write one.
     #[inline]
     pub(crate) fn is_private(&self, key: &[u8]) -> bool {
         self.content.is_none()
@@ -341,9 +346,10 @@ pub(crate) struct ReadStart {
 
 /// The state of a key, as seen by a linearizable read.
 pub(crate) enum CurrentValue {
-    /// The key's content as of the view. No lock blocks the read.
+    /// The key's current content. No lock blocks the read.
     Free(Option<VersionedValue>),
-    /// The content under a write lock that was taken after the read began. It may be older than the view.
+    /// The content from before a write lock that was taken after the read began. The read need not wait for that lock,
+    /// but the transaction may already have committed a newer value.
     BeforeLock(Option<VersionedValue>),
     /// The read has to wait until this transaction releases the key.
     Locked(LockOwner),
@@ -351,14 +357,16 @@ pub(crate) enum CurrentValue {
     Expired(u64),
 }
 
-/// The state of a key in a pinned view, whose reader cannot wait for locks or expiry.
+/// The state of a key in a point-in-time snapshot, whose reader cannot wait for a lock to be released or an expired
+/// value to be removed.
 pub(crate) struct PinnedValue {
     pub content: Option<VersionedValue>,
     /// The transaction that may have committed a newer value, and the version that it has reserved.
     pub writer: Option<(LockOwner, u64)>,
 }
 
-/// A row whose key the shard serves. The value is omitted if a range tombstone hides it.
+/// A row that has passed the checks for all reads: the shard serves its key, and its value is omitted if a range
+/// tombstone hides it. The value is accessible only through methods that also check locks and TTLs.
 pub(crate) struct GuardedRow {
     row: Row,
     /// The revision of the range tombstone that hides the value, or zero if there is none.
@@ -409,8 +417,8 @@ impl GuardedRow {
         };
         let may_write = lock.reserved_version.is_some();
         planted!(ReadPastHold, let may_write = false);
-        // A lock from before the read began blocks it, since that transaction may already be acknowledged. A later lock
-        // does not.
+        // A lock that was taken before the read began blocks the read, since its transaction may already have been
+        // acknowledged. A lock that was taken later does not.
         let is_later = since.waited_for.is_some_and(|id| id != lock.owner.id);
         probe!(Ttls, is_later && may_write, "a read passes a hold that began during it");
         // An expired key cannot be removed while it is locked, even by a read lock, so the read must wait for the
@@ -424,9 +432,9 @@ impl GuardedRow {
         }
     }
 
-    /// Returns the key's state for a consistent snapshot or an export. A value is omitted if it is overdue by the
-    /// timestamp in the log: no later leader's clock is behind that timestamp, so no later read can return the value. A
-    /// locked value is kept, since its transaction may renew the TTL.
+    /// Returns the key's state for a consistent snapshot or an export. A value is omitted if its TTL and grace period
+    /// ran out before the latest timestamp in the log. No later leader's clock is behind that timestamp, so no later
+    /// read can return the value either. A locked value is kept, since its transaction may renew the TTL.
     pub fn pinned(self) -> PinnedValue {
         let overdue = self.logged_time.saturating_sub(EXPIRY_GRACE_MILLIS);
         let is_gone = self.row.lock.is_none() && self.expiry_before(overdue).is_some();
@@ -434,8 +442,9 @@ impl GuardedRow {
         PinnedValue { content: self.row.content.filter(|_| !is_gone), writer }
     }
 
-    /// Returns the key's state for a transaction that reads without locks, and falls back to locking if a key is in
-    /// doubt. `revision` is the view's revision, and `last_removal` is the revision of the key's last known removal.
+    /// Returns the key's state for a transaction that reads without locks, and falls back to locking if a key is
+    /// write-locked or expired. `revision` is the view's revision, and `last_removal` is the revision of the key's last
+    /// known removal.
     pub(super) fn for_txn_read(
         &self,
         needs_value: bool,

@@ -23,8 +23,8 @@ pub(crate) struct RowHeader {
 }
 
 impl RowHeader {
-    /// Decodes a row header from `glimpse`, the result of [`View::get_preview`]. Calls `whole` to read the full row if
-    /// the header is longer than the available prefix.
+    /// Decodes a row header from `preview`, the result of [`View::get_preview`]. Calls `read_whole_row` to read the
+    /// full row if the header is longer than the available prefix.
     #[inline]
     pub(super) fn new(
         key: &[u8],

@@ -30,9 +30,8 @@ use crate::{
 /// writes between two losses. A restore from a backup also raises the generation.
 const GENERATION_SHIFT: u32 = 44;
 
-/// The initial revision and time of a new cluster's shards are multiples of this value, which is zero in production.
-/// The simulator cannot run for years, so some seeds use it to start with high revisions and widely differing shard
-/// clocks.
+/// Makes the shards of a new cluster look old in simulations: their initial revision and time are multiples of this
+/// value, so that runs cover high revisions and widely differing shard clocks. Zero in production.
 const INITIAL_SHARD_AGE: Threshold<u64> = threshold!("first-shard-age", 0);
 
 /// The key-value state machine of one replica: the shard descriptor, statistics over its rows, and other replicated
@@ -50,16 +49,19 @@ pub struct KvMachine {
     /// The highest transaction number for which new primary locks are rejected, so that an aborted transaction cannot
     /// commit later.
     pub(super) txn_fence: u64,
-    /// The state of merges, pinned boundaries and range tombstones. `None` until the shard has had one of them.
+    /// The state of merges, range tombstones and boundaries that an administrator created. `None` until the shard has
+    /// had one of them.
     pub(super) range_state: Option<Box<RangeState>>,
     /// A summary of the client sessions. The sessions themselves are stored in separate rows.
     pub(super) sessions: SessionSummary,
-    /// The entries of `sessions`. Filled only while the machine is transferred in a raft snapshot, a split or a merge.
+    /// The client sessions themselves, of which `sessions` is the summary. Filled only while the machine is transferred
+    /// in a raft snapshot, a split or a merge.
     pub(super) packed_sessions: SessionTable,
     /// A summary of the transaction results that are kept for retries. The results themselves are stored in separate
     /// rows.
     pub(super) replays: ReplaySummary,
-    /// The entries of `replays`. Filled only while the machine is transferred in a raft snapshot, a split or a merge.
+    /// The transaction results that are kept for retries, of which `replays` is the summary. Filled only while the
+    /// machine is transferred in a raft snapshot, a split or a merge.
     pub(super) packed_replays: ReplayTable,
     /// The offsets from `time` to wall clocks, and the total outage time. `None` until a leader logs them, which
     /// requires cluster version 18.
@@ -72,8 +74,8 @@ pub struct KvMachine {
     pub(super) saw_timestamp: bool,
     /// The bytes of rows read since the last call of `take_bytes_read`.
     pub(super) bytes_read: u64,
-    /// The bytes of rows that transactions may have copied in the current log entry. `take_bytes_read` resets it after
-    /// each entry.
+    /// The bytes of rows that the transactions of the current log entry have read and may have rewritten, counted to
+    /// limit the work of one entry. `take_bytes_read` resets it after each entry.
     pub(super) entry_copied_bytes: u64,
     /// The events emitted since the last call of `take_events`.
     pub(super) events: Vec<Event>,
@@ -115,7 +117,8 @@ crate::tagged_fields!(KvMachine {
 pub(super) struct RowSummary {
     stats: ShardStats,
     state: RowState,
-    /// The row's value, if it was read and is too long to rewrite when only the header changes.
+    /// The row's value, if it was read and is long. Used to detect a change of only the header, which avoids writing
+    /// the long value again.
     long_value: Option<Bytes>,
 }
 
@@ -179,13 +182,14 @@ pub enum Event {
 impl KvMachine {
     /// Creates the state machine for a shard whose existing rows add up to `stats`, with no record of earlier writes.
     pub fn new(shard: Shard, stats: ShardStats) -> KvMachine {
-        // Start a new generation: a recovery may lose writes, but their versions must never be reused.
+        // Put the number of quorum losses into the high bits of the revision. A recovery from such a loss may drop
+        // writes, but their versions must never be reused.
         let revision = shard.epoch.quorum_losses() << GENERATION_SHIFT;
         KvMachine { shard, stats, revision, ..KvMachine::blank() }.reset_recent_history()
     }
 
-    /// Resets the in-memory records of recent removals and commits, which a newly loaded machine lacks up to its
-    /// current revision.
+    /// Empties the in-memory records of recent key removals and transaction commits, and marks everything up to the
+    /// current revision as unknown. Used for a newly loaded machine, which has not seen that history.
     pub(super) fn reset_recent_history(self) -> KvMachine {
         KvMachine {
             removals: RecentRemovals::since(self.revision),
@@ -211,7 +215,8 @@ impl KvMachine {
         self.removals.last_removal_revision(key)
     }
 
-    /// Returns this machine with the `txn_fence` of `other`, so that it denies a primary lock to the same transactions.
+    /// Returns this machine with the `txn_fence` of `other`, so that transactions which `other` has aborted cannot take
+    /// a primary lock here and commit.
     pub(crate) fn with_txn_fence_from(self, other: &KvMachine) -> KvMachine {
         KvMachine { txn_fence: other.txn_fence, ..self }
     }
@@ -285,7 +290,8 @@ impl KvMachine {
         is_current && !self.is_frozen()
     }
 
-    /// Reads the encoded row of `key` while applying a command, after sweeping it if a range tombstone covers it.
+    /// Reads the encoded row of `key` while applying a command, after first removing its value if a range tombstone
+    /// covers it.
     #[inline]
     pub(super) fn read_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<Option<Bytes>, EngineError> {
         self.sweep_key(key, batch)?;
@@ -337,7 +343,8 @@ impl KvMachine {
         let new = RowSummary::with_stats(sums, new.content.as_ref());
         self.update_stats(&key, |sums| sums.minus(old.stats).plus(new.stats));
         match bytes {
-            // Mark the row as new: a primary lock is usually removed before the next flush, which can then skip it.
+            // Tell the engine that the row did not exist before. A transaction's primary lock is usually removed before
+            // the next flush, and the engine then need not write the row or its deletion.
             Some(bytes) if cause == ChangeCause::Lock && old.stats == ShardStats::default() => {
                 batch.put_new(Table::Data, &key, bytes)
             }

@@ -100,11 +100,12 @@ impl Machine for KvMachine {
     fn row_access(command: &Command) -> RowAccess {
         match command {
             Command::Write(write, _) => row_use(write),
-            // Expiring a write id rewrites the whole row, even though its value is unchanged.
+            // These commands may rewrite whole rows. For example, dropping an expired write id from a row's header
+            // rewrites the unchanged value too.
             Command::Expire { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => RowAccess::Copies,
             Command::Absorb { .. } => RowAccess::Imports,
             Command::Txn(op, _) if op.may_amplify() => RowAccess::Copies,
-            // The other transaction commands limit the bytes that they copy themselves, see
+            // All other transaction commands enforce their own limit on the bytes of rows that they rewrite, see
             // `Reply::EntryBudgetExceeded`.
             Command::Txn(..) => RowAccess::Reads,
             _ => RowAccess::Replaces,

@@ -17,8 +17,8 @@ use crate::{
 };
 
 impl KvMachine {
-    /// Decodes the state machine of a frozen shard. Returns `None` unless the accompanying rows match its range and
-    /// checksums.
+    /// Decodes the state machine of a shard that is frozen for a merge. Returns `None` unless the accompanying rows
+    /// match its range and checksums.
     pub(crate) fn from_frozen(frozen: &FrozenShard) -> Option<KvMachine> {
         let machine = KvMachine::decode(&frozen.machine).ok()?;
         let sums = frozen
@@ -31,8 +31,8 @@ impl KvMachine {
         (machine.is_frozen() && are_own && has_sessions && has_replays && sums == machine.stats).then_some(machine)
     }
 
-    /// Applies `Freeze`. The command is a no-op if the rows have changed since the proposer measured them, because they
-    /// must fit into one log entry.
+    /// Applies `Freeze`, the first step of a merge. The command is a no-op if the rows have changed since the proposer
+    /// measured them, because the merge must carry all of them in one log entry.
     pub(super) fn freeze(&mut self, epoch_version: u64, sums: ShardStats) -> Reply {
         let is_same = sums == self.stats;
         planted!(FreezeAnyRows, let is_same = true);
@@ -56,13 +56,13 @@ impl KvMachine {
             && (self.shard.range.contains(&right.range.start) || is_split_again)
     }
 
-    /// Returns the response to a shard that has been absorbed. That shard keeps its replicas until all members of this
-    /// one have its rows.
+    /// Returns the response to a right neighbour that has been merged into this shard: whether all members of this
+    /// shard have applied the merge. The neighbour keeps its replicas until they have.
     pub(crate) fn absorbed_response(&self) -> RangeReply {
         if self.has_unconfirmed_merge() { RangeReply::Unconfirmed } else { RangeReply::Done }
     }
 
-    /// Returns whether an `Absorb` of `right` would take effect in the current state.
+    /// Returns whether an `Absorb` command would merge `right` into this shard in the current state.
     pub(super) fn may_absorb(&self, right: &Shard) -> bool {
         let is_frozen = self.is_frozen();
         planted!(FrozenAbsorbs, let is_frozen = false);
@@ -70,13 +70,13 @@ impl KvMachine {
         is_next && !is_frozen && !self.has_absorbed(right)
     }
 
-    /// Applies `Absorb`. `time` is this shard's time at proposal. The store has already released the key range from any
-    /// other local replica.
+    /// Applies `Absorb`, which merges the `frozen` right neighbour into this shard. `time` is this shard's time at
+    /// proposal. The store has already ensured that no other local replica owns the neighbour's key range.
     pub(super) fn absorb(&mut self, frozen: FrozenShard, time: u64, batch: &mut Batch) -> Result<Reply, EngineError> {
         let right = KvMachine::decode(&frozen.machine)?;
         if !self.may_absorb(&right.shard) {
-            // Also check the range: a recovered copy of an absorbed shard has a higher epoch version, so `has_absorbed`
-            // misses it.
+            // The merge is also done if this shard already contains the first key of `right`. `has_absorbed` misses
+            // that case if `right` was recreated after a quorum loss, which raised its epoch version.
             let has_key = self.shard.range.contains(&right.shard.range.start);
             let is_done = !self.is_frozen() && (has_key || self.has_absorbed(&right.shard));
             return Ok(if is_done {

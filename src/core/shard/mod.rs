@@ -4,8 +4,8 @@
 //! - a data command changes a key only if, *at apply time*, the key is in the descriptor's range and the range is still
 //!   the one that the proposer saw. A membership command likewise needs an unchanged `conf_ver`, and a split needs
 //!   both. A mismatch is a deterministic no-op, and the reply reports it;
-//! - [`ShardStats`] are exact: they cover all keys and values in the range, and are updated as entries are applied, including
-//!   for both halves of a split;
+//! - [`ShardStats`] are exact: they cover all keys and values in the range, and are updated as entries are applied,
+//!   including for both halves of a split;
 //! - rows are keyed by the user's key alone, so a split moves no data. Each value is stored after a header, see
 //!   [`Row`];
 //! - conditions and TTLs are evaluated when an entry is applied, using only the log and the stored rows.

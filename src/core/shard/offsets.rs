@@ -4,8 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::planted;
 
-/// The drift in milliseconds above which the leader logs new wall-clock offsets. The logged offsets can be off by this
-/// much, so time conversions add the same margin, in the direction that makes keys expire later.
+/// The drift in milliseconds between shard time and wall clocks above which the leader replicates new offsets between
+/// the two. The logged offsets can be off by this much, so time conversions add the same margin, in the direction that
+/// makes keys expire later.
 pub(super) const OFFSET_TOLERANCE_MILLIS: i64 = 1000;
 
 /// Lower and upper bounds for the current Unix time in milliseconds, from the wall clocks of a shard's voters. If a
@@ -41,13 +42,14 @@ impl WallTime {
 pub(super) struct ClockState {
     /// The total shard time in milliseconds during which the shard could not accept writes.
     pub outage_millis: u64,
-    /// The highest offset of [`WallTime::earliest`] so far. It never decreases, so that clocks that fall behind and are
-    /// corrected during a shutdown are not mistaken for downtime.
+    /// The highest value so far of [`WallTime::earliest`] minus the shard time. It never decreases: if the wall clocks
+    /// fall behind and are corrected while the shard is down, that jump must not count as downtime.
     pub earliest_offset: Option<i64>,
-    /// The last offset of [`WallTime::latest`], or `None` if the leader had no readings from a majority of the clocks.
+    /// The last value of [`WallTime::latest`] minus the shard time, or `None` if the leader had no readings from a
+    /// majority of the clocks.
     pub latest_offset: Option<i64>,
-    /// The last offset on which the voters' clocks agreed. While they disagree, it is only clamped to their bounds,
-    /// since either bound may come from the one wrong clock.
+    /// Unix time minus shard time, from when the voters' wall clocks last agreed. While they disagree, this value is
+    /// only clamped to the range between them, since either end of that range may come from a wrong clock.
     pub agreed_offset: Option<i64>,
 }
 

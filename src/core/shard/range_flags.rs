@@ -24,7 +24,7 @@ impl KvMachine {
         self.range_state.as_ref().is_some_and(|tail| tail.is_pinned)
     }
 
-    /// Returns whether the shard has range tombstones whose rows are not swept yet.
+    /// Returns whether the shard has range tombstones whose rows are not physically removed yet.
     pub fn has_deleted_ranges(&self) -> bool {
         self.range_state.as_ref().is_some_and(|tail| !tail.tombstones.is_empty())
     }
@@ -40,8 +40,9 @@ impl KvMachine {
         self
     }
 
-    /// Returns this recovered machine with the merge state, pin and range tombstones that it inherits from `source`. A
-    /// copy of a frozen shard stays frozen, since its left neighbour may still absorb the original.
+    /// Returns this machine, which replaces `source` after a quorum loss, with the merge state, pinned boundary and
+    /// range tombstones of `source`. A shard that was frozen for a merge stays frozen, since its left neighbour may
+    /// still take over the keys of the original.
     pub(crate) fn with_range_state_from(self, source: &KvMachine) -> KvMachine {
         let own = &self.shard.range;
         let old = &source.shard.range;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{KeyRange, ShardId};
 
-/// The state of a shard's merges, pinned boundary and range tombstones.
+/// A shard's merge state and range tombstones, and whether its start key is pinned against automatic merges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RangeState {
     /// Whether the shard waits to be merged into its left neighbour.
@@ -16,7 +16,7 @@ pub(super) struct RangeState {
     pub is_pinned: bool,
     /// The id of the last known right neighbour, or zero if none is known.
     pub right_neighbour: ShardId,
-    /// The range tombstones whose rows are not swept yet.
+    /// The range tombstones whose rows are not physically removed yet.
     pub tombstones: Vec<RangeTombstone>,
 }
 

@@ -42,12 +42,13 @@ enum LockStop {
 /// A locked key that blocks a read, and the transaction that holds the lock.
 pub(crate) struct BlockingLock(pub Bytes, pub LockOwner);
 
-/// The reason why a read cannot be served from a view.
+/// The reason why a read cannot be served from the replica's current state.
 pub(crate) enum ReadObstacle {
     /// The shard does not own the key.
     NotOwned,
     /// These keys have expired, at the given shard times, but their removal is not applied yet. An empty list means
-    /// that the log only needs a recent timestamp.
+    /// that no key has to be removed, but the leader must write its current time into the log before the read can
+    /// proceed.
     Expired(Vec<(Bytes, u64)>),
     /// The read requests a remaining TTL, but this follower does not know the leader's shard time.
     NoLeaderTime,
@@ -57,7 +58,7 @@ pub(crate) enum ReadObstacle {
 
 /// Reads a prefix of `keys` for a transaction, without taking locks. The flag of each key says whether its value is
 /// needed. `newest` is the replica's current state machine, which may be ahead of the view. A value that expires before
-/// `overdue` is marked as in doubt.
+/// the shard time `overdue` is marked as in doubt, which makes the transaction lock the key.
 pub(crate) fn read_for_txn(
     shard: &ShardView,
     keys: &[(Bytes, bool)],
@@ -177,7 +178,8 @@ pub(crate) fn list_for_watch(
 }
 
 /// Returns whether the keys of `span` are unchanged since the span's revision, and no transaction may have committed
-/// new values for them. `has_no_changes` reports whether the replica's change history proves the former.
+/// new values for them. `has_no_changes` returns whether the replica's change history shows no write to the span since
+/// that revision.
 pub(crate) fn is_span_unchanged(
     shard: &ShardView,
     span: &Span,
@@ -188,7 +190,8 @@ pub(crate) fn is_span_unchanged(
         probe!(Reads, "a split divides a part of a scan before its check");
         return Ok(Ok(false));
     }
-    // The scanned part contained no locked key, and every new lock raises the revision.
+    // An unchanged revision also rules out locks: the range had no locked key when it was scanned, and every new lock
+    // raises the revision.
     if machine.revision == span.revision {
         return Ok(Ok(true));
     }
@@ -196,7 +199,8 @@ pub(crate) fn is_span_unchanged(
         return Ok(Ok(false));
     }
     planted!(CheckIgnoresLocks, return Ok(Ok(true)));
-    // No limit is needed: the range fit into one page, and only lock rows have been added to it since.
+    // The search for locks needs no row limit: the range fit into one page when it was scanned, and only lock rows have
+    // been added to it since.
     let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else { return Ok(Err(ReadObstacle::NotOwned)) };
     probe!(Reads, !locked.is_empty(), "the check of a scan finds a new lock");
     Ok(Ok(locked.is_empty()))
@@ -204,7 +208,7 @@ pub(crate) fn is_span_unchanged(
 
 type PageAndLock<T> = (Page<T>, Option<LockStop>);
 
-/// Reads one page for a linearizable scan, and reports whether a lock ended it. `shown` converts each value into its
+/// Reads one page for a linearizable scan, and reports whether a lock ended it. `convert` turns each value into its
 /// form in the page.
 fn current_page<T>(
     shard: &ShardView,
@@ -251,9 +255,9 @@ fn current_page<T>(
     Ok(match obstacle {
         Some((key, CurrentValue::Locked(owner))) => Err(ReadObstacle::Locked(Box::new(BlockingLock(key, owner)))),
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
-        // If the page read past a lock taken after the scan began, its value may be older than the view. Set `next`, or
-        // the page would look like an atomic read of the whole range, although it lacks keys that were removed after
-        // the locking transaction.
+        // If the page's only key was locked after the scan began, the page has the value from before the lock, which
+        // may be older than the rest of the view. Always set `next` then. Without it, the page would claim to be an
+        // atomic read of the whole range, although it combines that old value with later deletions of other keys.
         None => {
             let next = next.or_else(|| passed.map(|key| position_after_only_row(key, range, order)));
             Ok((Page { rows, next, end }, lock))
@@ -282,8 +286,8 @@ fn expired_keys(
     Ok(scanned.map_or(ReadObstacle::NotOwned, |_| ReadObstacle::Expired(keys)))
 }
 
-/// Returns a short resume position after `key`, which is the first and only row of the range. The rest of the range may
-/// be empty at that position, in which case the router does not return it to the client.
+/// Returns a short key at which a scan can resume after `key`, which is the only row in the range. If no part of the
+/// range remains at that position, the router tells the client that the scan is complete.
 fn position_after_only_row(key: Bytes, KeyRange { start, end }: &KeyRange, order: Order) -> Bytes {
     match start.iter().position(|byte| *byte < u8::MAX) {
         _ if order == Order::Descending => key,

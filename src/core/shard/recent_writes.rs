@@ -8,8 +8,8 @@ use crate::{
     wire::{ConditionResult, RecentWrite, WriteId},
 };
 
-/// How long a write id is retained, in milliseconds of the shard's service time (see [`super::clock`]). All times in
-/// this module are service times.
+/// How long a write id is retained, in milliseconds of the shard's service time, which excludes outages (see
+/// [`super::clock`]). All times in this module are service times.
 const RETENTION_MILLIS: u64 = 10 * 60_000;
 /// The maximum number of write ids in a row. Further writes are rejected, since evicting an id could let its write be
 /// applied twice.
@@ -22,11 +22,12 @@ pub struct RecentWrites(Vec<Entry>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
     write: RecentWrite,
-    /// The service time after which the entry expires.
+    /// The service time (shard time minus outages) after which the entry expires.
     expires_at: u64,
 }
 
-/// The part of a write id that selects its [bucket](WriteId::bucket): the request hash, or the idempotency key.
+/// The part of a write id that selects the [bucket](WriteId::bucket) (overflow row) in which the id is stored: the
+/// request hash, or the idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BucketSelector {
     Hash,
@@ -40,9 +41,9 @@ impl BucketSelector {
 }
 
 impl Entry {
-    /// Returns the kind of buckets that this entry marks as in use, if it is a *spill marker*: an entry which records
-    /// that the key has moved write ids into [buckets](super::buckets). For buckets that are selected by idempotency
-    /// key, the marker is a copy of the last spilled id. No other stored id keeps its `may_spill` flag.
+    /// If this entry records that the key has stored write ids in [overflow rows](super::buckets), returns how those
+    /// rows are selected. For rows selected by idempotency key, such an entry is a copy of the last id stored there. It
+    /// is recognised by its `may_spill` flag, which is cleared in all other stored ids.
     fn spill_marker(&self) -> Option<BucketSelector> {
         match self.write {
             RecentWrite::Spill => Some(BucketSelector::Hash),
@@ -58,7 +59,8 @@ impl RecentWrites {
         self.0.is_empty()
     }
 
-    /// Returns the service time after which all entries have expired, or `None` if there are none.
+    /// Returns the service time (shard time minus outages) after which all entries have expired, or `None` if there are
+    /// none.
     pub fn last_expiry(&self) -> Option<u64> {
         self.0.last().map(|write| write.expires_at)
     }
@@ -73,7 +75,7 @@ impl RecentWrites {
     }
 
     /// Looks up an earlier attempt of the write `id` that has not expired at `time`, and returns its id and result. The
-    /// returned id differs from `id` if only one of the attempts has a user.
+    /// returned id differs from `id` if one attempt was authenticated and the other anonymous.
     pub fn find(&self, id: WriteId, time: u64) -> Option<(WriteId, ConditionResult)> {
         // Search newest first: an anonymous attempt may match the writes of several users, and most likely retries the
         // last.
@@ -100,18 +102,19 @@ impl RecentWrites {
         self.unexpired(time).nth_back(WRITES_MAX - 1).map(|write| write.expires_at - time + 1)
     }
 
-    /// Returns for how many more milliseconds the key's buckets of this kind may hold write ids, or `None` if they hold
-    /// none at `time`.
+    /// Returns for how many more milliseconds the key's overflow rows of the kind `selector` may hold unexpired write
+    /// ids, or `None` if they hold none at `time`.
     pub(super) fn spill_millis_left(&self, by: BucketSelector, time: u64) -> Option<u64> {
         self.unexpired(time).rfind(|entry| entry.spill_marker() == Some(by)).map(|mark| mark.expires_at - time + 1)
     }
 
-    /// Returns whether the key may have spilled write ids into buckets.
+    /// Returns whether the key may have write ids in buckets (overflow rows), besides those in its own row.
     pub fn has_spilled(&self) -> bool {
         self.0.iter().any(|entry| entry.spill_marker().is_some())
     }
 
-    /// Records a marker that the write `id` was spilled into one of the key's buckets at `time`.
+    /// Records that the write `id` was stored in one of the key's buckets (overflow rows) at `time`, so that retries
+    /// search there too.
     pub fn mark_spill(&mut self, id: WriteId, judged: ConditionResult, time: u64) {
         let by = BucketSelector::for_id(id);
         self.0.retain(|entry| entry.spill_marker() != Some(by));

@@ -16,10 +16,10 @@ const REMOVALS_MAX: Threshold<usize> = threshold!("remembered-removals", 256);
 /// The most recent key removals in a shard, with their revisions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecentRemovals {
-    /// The hash of each removed key and the revision of its removal. Keys under a range tombstone are added when they
-    /// are swept.
+    /// The hash of each removed key and the revision of its removal. Keys under a range tombstone are added when their
+    /// rows are physically removed.
     entries: VecDeque<(u64, u64)>,
-    /// An upper bound for the revisions of all removals that are not tracked.
+    /// The revision up to which removals may have been forgotten. All removals at later revisions are tracked.
     floor: u64,
 }
 

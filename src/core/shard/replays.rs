@@ -17,13 +17,13 @@ use crate::{
     wire::{Replay, WriteId, decode, encode},
 };
 
-/// How long results are retained, in milliseconds of service time. A key retains a write id at least as long, so stored
-/// results never belong to an earlier use of the same id.
+/// How long a transaction's results are retained for retries, in milliseconds, excluding outages. A key retains a write
+/// id at least as long, so stored results never belong to an earlier use of the same id.
 const RETENTION_MILLIS: u64 = 10 * 60_000;
 /// The minimum interval in milliseconds at which transactions trigger a search for expired results.
 const PRUNE_INTERVAL_MILLIS: u64 = 60_000;
-/// The maximum bytes of stored results in a shard. Together with the sessions and the rows of a merged shard, they fit
-/// into any network frame.
+/// The maximum bytes of transaction results that a shard keeps for retries. A merge sends them in one message with the
+/// shard's sessions and rows, and that message must fit into a network frame.
 const BYTES_MAX: Threshold<u64> = threshold!("replay-bytes", 512 << 10);
 
 /// The key prefix of stored results in [`Table::Meta`], followed by the shard id and the [`ReplayKey`].
@@ -56,7 +56,7 @@ fn bounds(shard: ShardId, first: &ReplayKey, last: &ReplayKey) -> [Vec<u8>; 2] {
 /// The results of one transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
-    /// The shard's service time when the transaction committed.
+    /// The shard's service time (its clock minus outages) when the transaction committed.
     time: u64,
     replay: Replay,
 }
@@ -103,7 +103,7 @@ pub(super) struct ReplaySummary {
     bytes: u64,
     /// The sum of the entries' hashes, which makes the entries part of the state that replicas compare.
     hash: u64,
-    /// The shard's service time at the last pruning.
+    /// The shard's service time (its clock minus outages) when expired results were last removed.
     pruned_at: u64,
 }
 
@@ -120,17 +120,19 @@ impl ReplaySummary {
         }
         let mut found =
             ReplayTable::read(shard, &replay_key(id.bytes(), 0), &replay_key(id.bytes(), u64::MAX), batch)?.0;
-        // For an `Idempotency-Key`, the write id found in the key's row has already identified the user. Only a write
-        // in a client session also tries the anonymous user.
+        // A write in a client session may first have been executed anonymously, so also look under the anonymous user.
+        // An `Idempotency-Key` needs no such fallback: `id` then comes from the key's row, and names the user of the
+        // first attempt.
         let anonymous = id.sequence().map(|sequence| sequence.anonymous().user);
         let own =
             [user_of(id)].into_iter().chain(anonymous).find_map(|user| found.remove(&replay_key(id.bytes(), user)));
-        // An anonymous caller shares the sessions of every user.
+        // An anonymous retry may repeat an authenticated attempt, so it accepts the results stored for any user.
         let entry = own.or_else(|| found.into_values().next().filter(|_| Some(user_of(id)) == anonymous));
         Ok(entry.filter(|entry| !entry.is_expired(time)).map(|entry| entry.replay))
     }
 
-    /// Drops the results of the write with this `hash`, which the session's next write `by` has acknowledged.
+    /// Drops the stored results of the write with this `hash`. The client session has moved on to `next_write`, so it
+    /// will not retry the earlier one.
     pub fn remove_acknowledged(
         &mut self,
         shard: ShardId,
@@ -157,7 +159,8 @@ impl ReplaySummary {
         Ok(())
     }
 
-    /// Merges in the results of an absorbed shard, whose service time `from` corresponds to `time` in this shard.
+    /// Adds the stored transaction results of a shard that is merged into this one. `from` and `time` are the same
+    /// moment on that shard's clock and on this shard's, and are used to convert the entries' times.
     pub fn absorb(
         &mut self,
         shard: ShardId,
@@ -197,7 +200,8 @@ impl ReplaySummary {
         Ok(table)
     }
 
-    /// Stores `table` as the result rows of a replica that starts from this summary.
+    /// Writes the transaction results in `table`, which arrived with a raft snapshot or a split, as the replica's rows.
+    /// Fails if they do not match this summary.
     pub fn install(&self, shard: ShardId, table: ReplayTable, batch: &mut Batch) -> Result<(), EngineError> {
         self.check(shard, &table)?;
         probe!(Retries, !table.is_empty(), "a split or a snapshot carries the results of transactions");

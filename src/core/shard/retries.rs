@@ -79,8 +79,8 @@ impl KvMachine {
         self.replays.install(self.shard.id, std::mem::take(&mut self.packed_replays), batch)
     }
 
-    /// Returns this recovered machine with all sessions of `source` expired, so that their sequence numbers stay
-    /// rejected.
+    /// Returns this machine, which replaces `source` after a quorum loss, with all client sessions of `source` expired.
+    /// Sequence numbers that those sessions have used are still rejected.
     pub(crate) fn with_expired_sessions_from(self, source: &KvMachine) -> KvMachine {
         KvMachine { sessions: source.sessions.all_expired(), ..self }
     }

@@ -42,8 +42,8 @@ pub struct RowLock {
     pub owner: LockOwner,
     /// The version reserved for the transaction's write, or `None` if it only reads the key.
     pub reserved_version: Option<u64>,
-    /// The writes to other keys that were not applied at the commit. Set only in the primary lock of a committed
-    /// transaction.
+    /// The transaction's writes to other keys that are committed, but still have to be applied. Set only in the primary
+    /// lock of a committed transaction.
     pub effects: Option<Settlements>,
 }
 

@@ -61,7 +61,7 @@ struct TxnApplier<'a> {
     batch: &'a mut Batch,
     /// The total bytes of the rows that the command has read with their values.
     bytes_read: u64,
-    /// The encoded size in bytes of the remaining steps of a [`TxnOp::RunSteps`].
+    /// The encoded size in bytes of the steps of a [`TxnOp::RunSteps`] that have not run yet.
     remaining_step_bytes: usize,
     /// The keys whose locks the command has released.
     released_keys: Vec<Bytes>,
@@ -154,8 +154,8 @@ impl TxnApplier<'_> {
         open.row.content.as_ref().map(|content| content.to_read_result(self.machine.time, needs_value))
     }
 
-    /// Evaluates a program and applies its writes, except to the keys in `locked`, which the transaction has already
-    /// locked and read.
+    /// Evaluates a transaction's conditions and steps (its program) and applies its writes, except to the keys in
+    /// `locked`, which the transaction has already locked and read.
     fn run(
         &mut self,
         program: &Program,
@@ -169,8 +169,8 @@ impl TxnApplier<'_> {
         }
         let (before, after) =
             locked.split_at(locked.partition_point(|(locked, _)| keys.first().is_some_and(|(own, _)| locked < *own)));
-        // Store the id without its `keeps_results` flag, since a retry may come through a node with an older cluster
-        // version.
+        // Store the write id without its `keeps_results` flag. A retry may come through a node with an older cluster
+        // version, which does not set the flag, and the ids must still match.
         let keeps_results = id.is_some_and(WriteId::keeps_results);
         let id = id.map(|id| id.keeping_results(false)).zip(Program::id_key_index(&keys).map(|place| keys[place].0));
         let mut rows = PerKeyVec::with_capacity(keys.len());
@@ -265,8 +265,9 @@ impl TxnApplier<'_> {
         Ok(Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, results: Some(results) })))
     }
 
-    /// Applies [`TxnOp::Commit`], which combines [`Self::lock`], for the primary lock and the keys that are not in
-    /// `locked`, with [`Self::decide`].
+    /// Applies [`TxnOp::Commit`], which does the work of [`Self::lock`] and [`Self::decide`] in one command. It
+    /// evaluates the transaction, writes the keys that are not in `locked`, and stores the writes to the `locked` keys
+    /// in the primary lock.
     fn commit(
         &mut self,
         owner: LockOwner,
@@ -275,8 +276,8 @@ impl TxnApplier<'_> {
         value_bytes_max: u64,
     ) -> Result<Result<TxnReply, Reply>, EngineError> {
         let mut primary = self.load_row(&owner.primary, true)?;
-        // A client's key collides with the primary lock's key. Fall back to an explicit lock request: the leader must
-        // know of the lock in advance, or a range deletion could cover the locked key.
+        // If a client's key collides with the primary lock's key, make the coordinator fall back to an explicit lock
+        // request: the leader must know of the lock in advance, or a range deletion could cover the locked key.
         if primary.row != Row::default() {
             return Ok(Ok(TxnReply::DoesNotFit));
         }
@@ -297,7 +298,8 @@ impl TxnApplier<'_> {
         Ok(answer)
     }
 
-    /// Returns whether the transaction must be denied a primary lock, because a resolver may have aborted it.
+    /// Returns whether the transaction must be denied a primary lock, because another node may have aborted it while
+    /// resolving its locks.
     fn is_fenced(&self, id: TxnId) -> bool {
         let is_fenced = id.number <= self.machine.txn_fence;
         planted!(IgnoreFence, let is_fenced = false);
@@ -398,8 +400,8 @@ impl TxnApplier<'_> {
 
     fn inquire(&mut self, owner: LockOwner, revision: u64) -> Result<TxnReply, EngineError> {
         let remembered = self.machine.commits.outcome(owner.id, revision);
-        // Resolving aborts an uncommitted transaction and bars it from taking its primary lock again, so that a commit
-        // that is still in flight cannot contradict the response.
+        // Abort the transaction unless it has committed, and bar it from taking its primary lock again. Otherwise a
+        // commit that is still in flight could contradict the response.
         let has_primary = matches!(self.resolve(owner)?, TxnReply::Committed(_));
         Ok(TxnReply::Outcome(if has_primary { Some(true) } else { remembered }))
     }
@@ -449,7 +451,8 @@ impl TxnApplier<'_> {
     }
 
     fn release(&mut self, mut open: LoadedRow, effect: Option<&Effect>) -> Result<(), EngineError> {
-        // Raise the revision, because a removal must get one that no read has seen.
+        // Raise the revision if the key is written. The write may be a deletion, which needs a revision above any that
+        // a read has seen, so that the reader can detect it.
         self.machine.revision += u64::from(effect.is_some());
         open.row.lock = None;
         self.released_keys.push(open.key.clone());

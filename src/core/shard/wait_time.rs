@@ -9,9 +9,9 @@ use crate::{
     wire::{Op, RangeOp},
 };
 
-/// Adjusts `op` after it has waited for `waited`. A TTL with an absolute deadline gets shorter, and the time of a
-/// frozen shard advances. A TTL that was given as a duration is unchanged, since it starts only when the write is
-/// applied.
+/// Adjusts `op` after it has waited for `waited`. A TTL with an absolute deadline gets shorter, and the clock of a
+/// shard that is in transit for a merge advances. A TTL that was given as a duration is unchanged, since it starts only
+/// when the write is applied.
 ///
 /// Every component that delays a request must call this for its own part of the delay.
 #[inline]
@@ -25,7 +25,8 @@ pub fn deduct_wait(op: &mut Op, waited: Duration) {
         Op::Write(write) => write.ttl.deduct_wait(millis),
         Op::Txn(op) if op.has_absolute_expiry() => Arc::make_mut(op).deduct_wait(millis),
         Op::Range(op) => {
-            // A shard time of zero means that there are no TTLs. If decoding fails, the receiver rejects the request.
+            // Advance the clock of the shard that is being merged, unless it is zero, which means that the shard has no
+            // TTLs. A decoding error can be ignored, since the receiver then rejects the request.
             if let RangeOp::Absorb { right, .. } = &mut **op
                 && let Ok(mut machine) = KvMachine::decode(&right.machine)
                 && machine.time > 0

@@ -72,16 +72,17 @@ fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Remova
     }
 }
 
-/// Orders voters by how urgently they should be removed, most urgent first. Among lost voters, one whose node has a new
-/// data directory comes first, because it can never return. If another were replaced first, rule 6 of this module would
-/// then leave the shard one voter short.
+/// Orders voters by how urgently they should be removed, most urgent first. Among dead voters, one whose node has a new
+/// data directory comes first, because it can never return. If another dead voter were replaced first, by a replica on
+/// that same node, [`remove_superseded_voter`] would then remove this one without a replacement, and leave the shard
+/// one voter short.
 fn by_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
     let has_new_data_dir = |peer: &Peer| {
         let seat = cluster.stores.get(&peer.store).map(StoreInfo::name_and_address);
         cluster.stores.values().any(|new| new.id > peer.store && Some(new.name_and_address()) == seat)
     };
     match (urgency(cluster, heartbeat, a), urgency(cluster, heartbeat, b)) {
-        // `has_new_data_dir` scans all stores, so use it only to break this tie.
+        // `has_new_data_dir` scans all stores, so call it only to break a tie between two lost voters.
         (RemovalUrgency::Lost, RemovalUrgency::Lost) => has_new_data_dir(b).cmp(&has_new_data_dir(a)),
         (a, b) => b.cmp(&a),
     }
@@ -132,8 +133,8 @@ fn replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> C
 }
 
 /// Selects a store for a new replica, and completes `draft` with it. Checks the limit on concurrent operators first,
-/// because the search is expensive in a large cluster, and after a store failure that limit blocks most of the store's
-/// shards anyway.
+/// because selecting a store is expensive in a large cluster, and after a store failure most repairs have to wait for
+/// that limit anyway.
 fn add_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft) -> CheckResult {
     if let Some(why) = cluster.blocked_by_limit(draft.kind, &draft.reason) {
         return CheckResult::Blocked(why);
@@ -146,7 +147,8 @@ fn add_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft
     }
 }
 
-/// Proposes to remove a lost voter whose node already has a live voter on a newer store.
+/// Proposes to remove a dead voter whose node has returned with a new data directory, and already has a live voter of
+/// the shard there.
 fn remove_superseded_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<CheckResult> {
     let voters = || heartbeat.route.shard.voters();
     let seat = |peer: &Peer| cluster.stores.get(&peer.store).map(StoreInfo::name_and_address);
@@ -190,8 +192,8 @@ fn are_other_voters_healthy(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: 
     others.iter().all(is_healthy) && 2 * others.len() > shard.voters().count()
 }
 
-/// Orders voters by the cost of removing them, cheapest first. Prefers a voter that is near its peers, then one on a
-/// fuller store, then a follower.
+/// Orders voters by the cost of removing them, cheapest first. Prefers a voter that shares a failure domain with its
+/// peers, then one on a fuller store, then a follower.
 fn by_removal_cost(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
     let isolation = |peer: &Peer| {
         let others = heartbeat.route.shard.peers.iter().filter(|other| other.replica != peer.replica);

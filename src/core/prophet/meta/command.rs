@@ -41,7 +41,7 @@ pub enum Command {
         /// The new value, in configuration file syntax.
         value: String,
     },
-    /// Raises the cluster version to the version that all data directories have.
+    /// Raises the cluster version to the highest version that all stores have persisted in their data directories.
     RaiseVersion,
     /// Reserves a range of ids from the replicated counter.
     ReserveIds {
@@ -61,7 +61,7 @@ pub enum Command {
     /// Gives all members the same settings after a migration from data format 6. Ignored if the settings are already
     /// shared.
     ShareSettings(Box<ClusterSettings>),
-    /// Drops shards that were merged away, each given with its first key. A newer shard contains that key.
+    /// Drops shards that were merged away from the metadata. Each is given with its first key.
     DropShards(Vec<(ShardId, Vec<u8>)>),
     /// Removes a member like [`Self::RemoveMember`], but allows its data directory to rejoin.
     ReplaceMember(ReplicaId),
@@ -73,8 +73,9 @@ pub enum Command {
     RecordBackup(u64),
     /// Records the latest restore point of a continuous backup, in Unix seconds.
     RecordRestorePoint(u64),
-    /// Raises [`ClusterSettings::first_generation`], the lowest generation of key versions in a recovered shard, and
-    /// never lowers it. Requires `ClusterVersion::SAFE_DEFAULTS`.
+    /// Raises [`ClusterSettings::first_generation`], and never lowers it. The generation forms the high bits of a key's
+    /// version, and a shard that is recovered after a quorum loss starts above this one. Requires
+    /// `ClusterVersion::SAFE_DEFAULTS`.
     RaiseGeneration(u64),
 }
 

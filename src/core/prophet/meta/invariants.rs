@@ -54,8 +54,8 @@ impl MetaBeforeCommand {
         invariant!(is_same_policy || self.has_new_policy_stamp(new), "users or settings change without an id");
     }
 
-    /// Whether the command advanced the policy stamp, which orders changes of users, settings and drains, or the
-    /// cluster version does not use stamps. See [`MetaMachine::bump_policy_stamp`].
+    /// Whether the command advanced the policy stamp (the version number of users, settings and drains). Always true at
+    /// cluster versions that have no such stamp. See [`MetaMachine::bump_policy_stamp`].
     fn has_new_policy_stamp(&self, new: &MetaMachine) -> bool {
         self.machine.header.next_id < new.header.next_id || !migrate::stamps_policy(new.header.version)
     }

@@ -73,11 +73,11 @@ pub struct MetaMachine {
     shards: BTreeMap<ShardId, Shard>,
     /// Index of shards by first key. A shard's first key never changes.
     shards_by_start: BTreeSet<(Vec<u8>, ShardId)>,
-    /// Shards that were merged away, with their first keys. Kept forever, because a leftover replica may ask about its
-    /// shard at any time.
+    /// Shards that were merged away, with their first keys. Kept forever, because a leftover replica may ask at any
+    /// time whether its shard still exists.
     dropped_shards: BTreeMap<ShardId, Vec<u8>>,
-    /// Recoveries of shards that lost their quorum, until the new shards' leaders have reported. Keyed by the shard
-    /// whose replica provides the data.
+    /// The unfinished recoveries of shards that lost their quorum. Each is kept until a leader has reported every shard
+    /// that it recreates. Keyed by the shard whose replica provides the data.
     recoveries: BTreeMap<ShardId, Recovery>,
     /// The first id allocated after a restore from volume snapshots. Set until every shard is recovered and fully
     /// replicated.
@@ -88,7 +88,7 @@ pub struct MetaMachine {
     last_backup: Option<u64>,
     /// The latest restore point of a continuous backup, in Unix seconds.
     last_restore_point: Option<u64>,
-    /// Shards that are still in their initial epoch, indexed by the store of their only replica.
+    /// The cluster's initial shards that are still in their first epoch, indexed by the store of their only replica.
     new_shards: ShardsByStore,
     /// The number of distinct store locations per label depth, cached from [`locations::count_by_depth`].
     location_counts: Vec<usize>,
@@ -114,8 +114,8 @@ impl MetaMachine {
         assert!(founder.voter && !founder.id.is_none(), "the founder votes");
         let next_id = founder.id.0 + 1;
         let mut machine = MetaMachine::empty(MetaHeader { cluster, next_id, version, settings, checksum: 0 });
-        // A bootstrap interrupted by a crash may have left this row behind. Delete it first, since the new checksum
-        // does not include it.
+        // A bootstrap interrupted by a crash may have left the first member's row behind. Delete it first, since the
+        // new checksum does not include it.
         batch.delete(Table::Data, rows::row_key(MEMBER, founder.id.0));
         machine.put_row(MEMBER, founder.id.0, founder, batch).expect("the batch itself has the row");
         machine.members.insert(founder.id, founder.clone());
@@ -189,8 +189,8 @@ impl MetaMachine {
         self.removed_members.get(&id)
     }
 
-    /// Whether the data directory `node` was permanently removed from the group. Removing a later member of the same
-    /// name counts too, because the administrator means to remove the node.
+    /// Whether the data directory `node` was permanently removed from the group. Also true if an administrator removed
+    /// a later member with the same name, since that removal is aimed at the node, whichever data directory it uses.
     pub fn is_data_dir_removed(&self, node: NodeToken) -> bool {
         let Some(last) = self.removed_members.values().rfind(|member| member.node == node) else { return false };
         self.removed_members
@@ -228,8 +228,8 @@ impl MetaMachine {
         self.last_restore_point
     }
 
-    /// Returns the recoveries of shards that lost their quorum, for which not every new shard's leader has reported
-    /// yet.
+    /// Returns the unfinished recoveries of shards that lost their quorum. A recovery is finished once a leader has
+    /// reported each shard that it recreates.
     pub fn recoveries(&self) -> impl Iterator<Item = &Recovery> {
         self.recoveries.values()
     }
@@ -277,7 +277,8 @@ impl Machine for MetaMachine {
     }
 
     fn apply(&mut self, command: Command, batch: &mut Batch) -> Result<Reply, EngineError> {
-        // These commands are frequent and cannot change store locations, so they skip recounting those.
+        // These commands are frequent and cannot change the stores' location labels, so `recount_locations` is skipped
+        // for them.
         let is_frequent =
             matches!(command, Command::PutShards(_) | Command::DropShards(_) | Command::ReserveIds { .. });
         let before = invariant::is_checked().then(|| MetaBeforeCommand::new(self, &command));
@@ -324,8 +325,8 @@ impl Machine for MetaMachine {
             Command::PutUser(user) => self.put_user(user, batch),
             Command::RemoveUser(name) => self.remove_user(&name, batch),
             Command::EditUser(name, edit) => self.edit_user(&name, edit, batch),
-            // Overwrite rather than take the maximum. Otherwise a clock that was once far ahead would silence the
-            // stale-backup alert forever.
+            // Overwrite the time rather than keep the maximum. Otherwise a clock that was once far ahead would silence
+            // the stale-backup alert forever.
             Command::RecordRestorePoint(time) => {
                 self.last_restore_point = Some(time);
                 self.put_row(LAST_RESTORE_POINT, 0, &time, batch).map(|()| Reply::Done)
@@ -346,7 +347,8 @@ impl Machine for MetaMachine {
 
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
         let command = decode(&format6::convert_prophet_command(command)?)?;
-        // In format 6, a drain did not consume an id, so restore the counter after applying it.
+        // Draining a store advances `next_id`, but did not in data format 6. Restore the counter after applying the old
+        // command, so that it has the same effect on all members.
         let next_id = matches!(command, Command::SetStoreState { .. }).then_some(self.header.next_id);
         let reply = self.apply(command, batch);
         self.header.next_id = next_id.unwrap_or(self.header.next_id);

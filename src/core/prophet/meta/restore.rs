@@ -21,8 +21,9 @@ impl MetaMachine {
         self.restore_first_id.is_some_and(|first| replica < first)
     }
 
-    /// Starts a restore by replacing the stores and shards with those in `plan`. This member's own descriptors are
-    /// discarded, because they may be newer than any data directory that has the keys.
+    /// Starts a restore by replacing the stores and shards with those in `plan`. This member's own shard descriptors
+    /// are discarded. The volume snapshots were taken at different times, so the descriptors may be newer than any
+    /// restored replica.
     pub(in crate::prophet) fn begin_restore(
         &mut self,
         plan: &RestorePlan,

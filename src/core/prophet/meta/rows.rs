@@ -63,7 +63,8 @@ impl MetaMachine {
         if !invariant::is_checked() {
             return;
         }
-        // If there are no users, the users row either holds an empty list or was never written.
+        // Hash the users row separately. If there are no users, that row either holds an empty list or was never
+        // written, and both checksums are valid.
         let users = row_hash(&row_key(USERS, 0), &encode(&self.users));
         let rest = self.header.checksum.wrapping_sub(self.hash_all_but_users());
         invariant!(

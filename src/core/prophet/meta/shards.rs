@@ -124,8 +124,8 @@ impl MetaMachine {
         Ok(Reply::Done)
     }
 
-    /// Removes `shard` from its pending recovery, if the descriptor is from after that recovery. Deletes the recovery
-    /// once none of its shards are left.
+    /// Marks `shard` as recovered from its quorum loss, if the descriptor's epoch shows that. Deletes the record of the
+    /// pending recovery once all of its shards are recovered.
     fn confirm_recovery(&mut self, shard: &Shard, batch: &mut Batch) -> Result<(), EngineError> {
         let is_of =
             |target: &Shard| target.id == shard.id && target.epoch.quorum_losses() <= shard.epoch.quorum_losses();

@@ -8,7 +8,7 @@ use crate::{
 };
 
 impl MetaMachine {
-    /// Returns the lowest version, as selected by `of`, among the stores that are not lost or removed.
+    /// Returns the lowest value of `version_of` among the stores that are not lost or removed.
     pub(in crate::prophet) fn lowest_version(&self, of: impl Fn(&StoreInfo) -> ClusterVersion) -> ClusterVersion {
         let in_use = self.stores.values().filter(|store| !store.state.is_gone());
         in_use.map(of).min().unwrap_or_default()

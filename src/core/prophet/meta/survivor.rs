@@ -1,5 +1,5 @@
-//! Metadata changes for a member that forms a new group after a quorum loss, and the policy that nodes cache for that
-//! case.
+//! Metadata changes for a member that forms a new group after Prophet has lost its quorum. Also builds the *policy*
+//! (users, settings and drains), which all nodes cache so that it survives such a loss.
 
 use super::{MetaMachine, rows::MEMBER};
 use crate::{
@@ -26,15 +26,16 @@ impl MetaMachine {
         }
     }
 
-    /// Advances the policy stamp, by which nodes order their cached copies of users, settings and drains. The stamp is
-    /// the id counter, so this consumes an id.
+    /// Advances the policy stamp: the version number by which nodes tell which cached copy of the users, settings and
+    /// drains is newer. The id counter serves as that number, so this consumes an id.
     pub(super) fn bump_policy_stamp(&mut self) {
         if migrate::stamps_policy(self.version()) {
             self.allocate_id();
         }
     }
 
-    /// Returns what this member's metadata says about the cluster.
+    /// Returns this member's record of the stores, shards, members, users and settings, for rebuilding Prophet after a
+    /// quorum loss.
     pub(in crate::prophet) fn knowledge(&self) -> ClusterKnowledge {
         ClusterKnowledge {
             stores: self.stores.values().cloned().collect(),
@@ -65,13 +66,14 @@ impl MetaMachine {
             self.replace_member(id, batch)?;
         }
         self.header.next_id += IDS_SKIPPED;
-        // Every recovery and restore ends here. Neither is a command, so the usual check after each command does not
-        // cover them.
+        // Verify the checksum explicitly. Recoveries and restores change the metadata outside of any command, so the
+        // usual check after each command does not cover them.
         self.verify_checksum();
         Ok(())
     }
 
-    /// Merges in everything that the other nodes know and this member has missed.
+    /// Merges the stores, shards, users and settings that other nodes have cached into this member's metadata. Used
+    /// after Prophet has lost its quorum, when this member may have missed updates.
     pub(in crate::prophet) fn merge_knowledge(
         &mut self,
         heard: ClusterKnowledge,

@@ -68,7 +68,8 @@ fn validation_error(user: &User) -> Option<String> {
         return Some(format!("the name {:?}: {valid}", user.name));
     }
     let is_long = user.grants.iter().any(|grant| grant.prefix.len() > PREFIX_BYTES_MAX);
-    // Count a keyspace as a prefix, as older builds do, because all members must reject the same commands.
+    // Count the user's etcd keyspace towards the limit on prefixes, as older builds do, because all members must reject
+    // the same commands.
     let counted = user.grants.len() + usize::from(user.keyspace.is_some());
     let is_over = is_long || counted > GRANTS_MAX;
     is_over.then(|| format!("{GRANTS_MAX} prefixes of {PREFIX_BYTES_MAX} bytes are valid"))

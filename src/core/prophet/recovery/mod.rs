@@ -69,12 +69,13 @@ impl Prophet {
         let last = self.leader.get_mut().replace_recovery_round(None).expect("it was made above");
         self.report_overdue(&last);
         let RecoveryPlan { recoveries, blocked, without_quorum, gaps, is_done } = self.plan_recoveries(&last);
-        // Keep querying the stores about shards that have a pending recovery order. A store that lacks a queried shard
-        // ignores vote requests for it, so no leader is elected before the order arrives.
+        // Keep asking the stores whether they have data of the shards that are about to be recreated. A store that is
+        // asked about a shard and lacks it ignores vote requests for that shard, so the old replicas cannot elect a
+        // leader before the recovery is executed.
         let orders = recoveries.iter().chain(self.pending_recoveries());
         let pending_targets: Vec<_> = orders.flat_map(|recovery| &recovery.new_shards).cloned().collect();
-        // Query all shards without a quorum together, because the recoveries of two shards may wait for each other, and
-        // the stores must then report on both in the same round.
+        // Ask the stores about all shards without a quorum at once. The recoveries of two shards may wait for each
+        // other, and can then proceed only if the stores report on both in the same round.
         let mut sought = without_quorum;
         sought.extend(blocked.iter().map(|(shard, _)| *shard).chain(pending_targets.iter().map(|shard| shard.id)));
         let queried_shards = sought.into_iter().collect();
@@ -97,8 +98,9 @@ impl Prophet {
             }
             self.record_decision(reason);
         }
-        // Require `is_done` too: a log applied during a recovery may have split off a shard that Prophet did not know
-        // of.
+        // It is not enough that all planned recoveries have finished: `is_done` must also show that every key is in a
+        // shard with a quorum. A recovered replica applies its remaining log, which may split off a shard that Prophet
+        // did not know of.
         if is_restoring && is_confirmed && is_done {
             self.leader.get_mut().has_restored_shards = true;
             self.record_decision("every shard has gone on after the restore from snapshots".into());
@@ -137,8 +139,8 @@ impl Prophet {
     }
 
     /// Whether a majority of the shard's voters still exist. A voter does not count if its store is lost or removed, if
-    /// it predates a restore in progress, if its store has quarantined the source of the shard's recovery, or if it has
-    /// moved away.
+    /// it predates a restore in progress, if its store has quarantined the replica from which the shard was to be
+    /// recovered, or if its store reports that it no longer has the replica.
     pub(super) fn has_surviving_quorum(&self, shard: &Shard) -> bool {
         let is_in_use =
             |store| self.meta().is_some_and(|meta| meta.stores().contains_key(&store)) && !self.is_store_gone(store);
@@ -173,9 +175,9 @@ impl Prophet {
         2 * shard.voters().filter(lacks).count() >= shard.voters().count()
     }
 
-    /// Whether a store has yet to execute its order to recreate `shard` from a replica in a restored volume snapshot.
-    /// No second order may be issued meanwhile: it would supersede the first, which may consume that replica's rows at
-    /// any moment.
+    /// Whether a store was told to recreate `shard` from a replica in a restored volume snapshot, and has not done so
+    /// yet. Prophet must not plan a second recovery meanwhile. That would invalidate the first, which may take over the
+    /// replica's rows at any moment, and the rows would be lost.
     fn awaits_restored_rows(&self, shard: &Shard) -> bool {
         let Some(order) =
             self.pending_recoveries().find(|order| order.new_shards.iter().any(|target| target.id == shard.id))
@@ -198,7 +200,7 @@ impl Prophet {
             })
     }
 
-    /// Whether `store` has quarantined the source replica of the shard's pending recovery.
+    /// Whether `store` has quarantined the replica from whose data the shard was to be recreated after its quorum loss.
     fn has_recovery_failed(&self, shard: ShardId, store: StoreId) -> bool {
         let Some(heard) = self.leader.view().stores.get(&store).filter(|heard| !heard.quarantined.is_empty()) else {
             return false;
@@ -214,7 +216,8 @@ impl Prophet {
         self.leader.view().shard_heartbeat_times.get(&shard).is_some_and(|heard| *heard >= since)
     }
 
-    /// Returns the recoveries with a target shard that no leader has reported yet.
+    /// Returns the unfinished recoveries from a quorum loss: those that recreate a shard for which no leader has
+    /// reported yet.
     fn pending_recoveries(&self) -> impl Iterator<Item = &Recovery> {
         let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
         all.filter(|recovery| recovery.new_shards.iter().any(|target| !self.is_recovered(target)))
@@ -230,7 +233,8 @@ impl Prophet {
         })
     }
 
-    /// Whether `shard` is the source or a target of a pending recovery.
+    /// Whether an unfinished recovery from a quorum loss recreates `shard`, or takes its data from a replica of
+    /// `shard`.
     pub(super) fn is_being_recovered(&self, shard: ShardId) -> bool {
         let is_open = |target: &Shard| target.id == shard && !self.is_recovered(target);
         self.pending_recoveries().any(|recovery| recovery.shard == shard || recovery.new_shards.iter().any(is_open))
@@ -242,7 +246,7 @@ impl Prophet {
         heard.is_some_and(|heard| heard.route.shard.epoch.quorum_losses() >= target.epoch.quorum_losses())
     }
 
-    /// Returns the recovery orders to send to `store`.
+    /// Returns the recoveries that `store` must execute, each of which recreates shards that have lost their quorum.
     pub(super) fn recovery_orders_for(&self, store: StoreId) -> Vec<Recovery> {
         let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
         let is_due =

@@ -36,7 +36,7 @@ enum LeftNeighbour {
     HasLeader,
     /// The neighbour has a quorum, but no leader has reported.
     NoLeader,
-    /// The neighbour has lost its quorum, in this recovery or an earlier one.
+    /// The neighbour has lost its quorum, now or at an earlier time.
     QuorumLost,
 }
 
@@ -50,7 +50,7 @@ struct RecoveryDraft {
 }
 
 impl Prophet {
-    /// Plans recoveries for all shards that have lost their quorum and reported no leader during the round `search`.
+    /// Plans recoveries for all shards that have lost their quorum and reported no leader during `round`.
     pub(super) fn plan_recoveries(&mut self, search: &RecoveryRound) -> RecoveryPlan {
         let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return RecoveryPlan::default() };
         let emptiest = cluster.usable_stores().min_by(|a, b| cluster.load_score(*a).total_cmp(&cluster.load_score(*b)));
@@ -72,8 +72,8 @@ impl Prophet {
         let mut plan = RecoveryPlan::default();
         let mut drafts = Vec::new();
         let mut without_data = VecDeque::new();
-        // Collect the key ranges that may still need the rows of a replica that missed a split, and the shards without
-        // a quorum.
+        // `undecided` collects the key ranges whose recovery cannot be planned yet. A replica that missed a split may
+        // hold their only rows, so no other recovery may consume that replica.
         let mut open = Vec::new();
         let mut without_quorum = BTreeSet::new();
         let mut left = LeftNeighbour::HasLeader;
@@ -85,7 +85,9 @@ impl Prophet {
             if self.had_leader_since(shard.id, search.started_at) {
                 continue;
             }
-            // A merged shard can reappear in the layout if the shard that absorbed it was recovered without its keys.
+            // A shard that was merged away can reappear among the descriptors, if the neighbour that absorbed it lost
+            // its quorum and was recovered from a replica that predates the merge. The merged shard must then be
+            // recovered too.
             let is_absorbed = before == LeftNeighbour::QuorumLost
                 && self.lacks_replica_quorum(shard)
                 && !self.awaits_restored_rows(shard);
@@ -123,8 +125,9 @@ impl Prophet {
         }
         plan.is_done = without_quorum.is_empty() && plan.blocked.is_empty() && gaps.is_empty();
         plan.without_quorum = without_quorum.clone();
-        // Recovering one shard frees keys on the stores of other shards, so wait until the stores have been asked about
-        // every blocked shard.
+        // Start no recovery until the stores have been asked about every blocked shard. Only their responses show
+        // whether such a shard has lost its quorum too, and a recovery releases key ranges whose rows that shard may
+        // need.
         if plan
             .blocked
             .iter()
@@ -181,8 +184,9 @@ impl Prophet {
         }
         let has_open_rows =
             |replica: &&LeaderlessReplica| open.iter().any(|range| range.overlaps(&replica.shard.range));
-        // Prophet keeps only one order per source shard. The order that recovers the source shard itself must come
-        // last, because that shard's other replicas lose their logs once it is recovered.
+        // The replicas of one shard may provide the data for several recoveries, but Prophet stores only one pending
+        // recovery per source shard, so they run one at a time. The source shard's own recovery must come last, because
+        // it makes that shard's other replicas discard their logs.
         let is_under_way =
             |recovery: &&Recovery| recovery.new_shards.iter().all(|target| !without_quorum.contains(&target.id));
         let mut busy: BTreeSet<_> =
@@ -210,8 +214,8 @@ impl Prophet {
         silent: &[&StoreInfo],
         heard: &[(StoreId, &ReportedStore)],
     ) -> Option<String> {
-        // Do not wait for a Down store whose replicas have all been replaced, unless no data is known. In that case
-        // even a stale copy is valuable.
+        // Do not wait for a Down store whose replicas have all been replaced, unless no other copy of the shard is
+        // known. In that case even a stale copy on that store is valuable.
         let is_needed =
             |store: &&&StoreInfo| !has_data || store.state != StoreState::Down || self.holds_replicas(store.id);
         if let Some(store) = silent.iter().find(is_needed) {
@@ -221,7 +225,8 @@ impl Prophet {
         Some(format!("{} may have data of it, and is asked", self.store_name(*store)))
     }
 
-    /// Builds the order that recovers `shards` on `store` from `source`. Returns `None` if no ids are available now.
+    /// Builds the recovery that recreates `shards` on `store` from the rows of `source`, or empty if there is no
+    /// source. Returns `None` if no ids are available now.
     fn build_recovery(
         &mut self,
         store: StoreId,
@@ -243,8 +248,9 @@ impl Prophet {
         let next = meta.shard_of(&old.range.end).filter(|_| !old.range.end.is_empty());
         let next = next.filter(|next| next.epoch.quorum_losses() > old.epoch.quorum_losses());
         let epoch = next.map_or(old.epoch, |next| next.epoch);
-        // Keys' versions in the recovered shard take their generation from the epoch's count of quorum losses. A
-        // restore may have raised the generation without any loss, so start from at least `first_generation`.
+        // The epoch's count of quorum losses becomes the high bits (the generation) of new key versions, so that no
+        // version is reused. A restore from a backup may have raised the generation without a quorum loss, so start
+        // from at least `first_generation`.
         let epoch = epoch.with_min_quorum_losses(meta.settings().first_generation).after_quorum_loss();
         let is_new = old.peers.is_empty() || meta.dropped_start_key(old.id).is_some();
         let id = if is_new { ShardId(self.leader.get_mut().allocate_ids(1)?) } else { old.id };
@@ -261,7 +267,8 @@ fn placeholder_shard(range: KeyRange, others: &[Shard]) -> Shard {
     Shard { id: ShardId::METADATA, range, epoch, peers: Vec::new() }
 }
 
-/// A replica or an orphaned range that can provide data for a recovery, with its store.
+/// A replica, or the rows kept from a former replica, from which a shard that lost its quorum can be recreated. Paired
+/// with the store that has it.
 type RecoverySource<'a> = (StoreId, &'a LeaderlessReplica);
 
 /// Returns the most up-to-date of the given replicas, which must belong to one shard.
@@ -286,8 +293,8 @@ fn choose_source<'a>(
     (best, start.map(|start| KeyRange { start: start.clone(), end: range.end.clone() }))
 }
 
-/// Adds `shard` to the planned recovery that uses `source`, or begins a new one. The source owned the shard's keys
-/// before a split or a merge.
+/// Plans to recreate `shard` from the rows of `source`, a replica of another shard that owned the keys before a split
+/// or a merge. Extends the draft that already uses `source`, if there is one.
 fn add_to_draft(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source: &LeaderlessReplica, shard: Shard) {
     probe!(Recovery, "a shard goes on with the rows of a replica that has missed its split");
     match drafts.iter_mut().find(|draft| draft.source == *source) {
@@ -297,7 +304,7 @@ fn add_to_draft(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source: &Leader
 }
 
 /// Whether the store may have data for the shard that it has not reported yet. If another copy is already known
-/// (`is_known`), only a store with an unquarantined member of the shard counts.
+/// (`is_known`), only a store that hosts one of the shard's current replicas, and has not quarantined it, counts.
 fn may_have_data(shard: &Shard, store: StoreId, heard: &ReportedStore, is_known: bool) -> bool {
     let has_reported = heard.shards_without_data.contains(&shard.id)
         || heard.leaderless.iter().any(|other| other.shard.id == shard.id);

@@ -13,18 +13,20 @@ pub(in crate::prophet) struct RecoveryRound {
     pub started_at: Instant,
     /// Shards that the stores are asked about in this round, because a store may have unreported data for them.
     pub queried_shards: Vec<ShardId>,
-    /// Key ranges that had no known shard in the previous round's plan.
+    /// Key ranges that no known shard covered at the end of the previous round. A range is treated as lost only if two
+    /// consecutive rounds find it uncovered.
     pub gaps: Vec<KeyRange>,
-    /// The target shards of the recovery orders that were pending when the round began.
+    /// The shards that stores had been told to recreate, and had not reported yet, when the round began.
     pub pending_targets: Vec<Shard>,
-    /// Recovery orders that are not sent in this round, because they cover the keys of a shard that has a leader.
+    /// Recoveries that are not sent to their stores in this round, because the shards that they would recreate overlap
+    /// a shard that has a leader.
     pub withheld: Vec<WithheldOrder>,
 }
 
-/// A recovery order that is held back because it covers the keys of a split-off shard, whose leader reported only after
-/// the order was planned.
+/// A planned shard recovery that is not sent to its store. It was planned from a descriptor that predates a split, and
+/// so covers the keys of a split-off shard whose leader has reported since.
 pub(in crate::prophet) struct WithheldOrder {
     pub order: Recovery,
-    /// The order's target shards, each trimmed to end where a split-off shard begins.
+    /// The shards that the recovery would recreate, each trimmed to end where a split-off shard begins.
     pub trimmed_shards: Vec<Shard>,
 }

@@ -14,8 +14,8 @@ use crate::{
 };
 
 impl Prophet {
-    /// Returns the pending recovery orders that must not be sent, because they cover the first key of another shard
-    /// that has reported a leader.
+    /// Returns the pending shard recoveries that must not be sent to their stores, because they cover the first key of
+    /// another shard that has reported a leader.
     pub(super) fn withheld_orders(&self) -> Vec<WithheldOrder> {
         let starts: BTreeSet<_> =
             self.leader.view().shards.values().map(|heard| &heard.route.shard.range.start).collect();
@@ -34,14 +34,15 @@ impl Prophet {
             .collect()
     }
 
-    /// Returns the shards that need a new recovery order, trimmed to exclude the keys that were split off.
+    /// Returns the shards whose recovery must be planned again, because the first plan included keys that had been
+    /// split off. Each shard is trimmed to exclude those keys.
     pub(super) fn shards_to_replan(&self, search: &RecoveryRound) -> Vec<Shard> {
         let void = search.withheld.iter().filter(|withheld| self.is_unexecuted(&withheld.order, search));
         void.flat_map(|withheld| &withheld.trimmed_shards).filter(|shard| !self.is_superseded(shard)).cloned().collect()
     }
 
     /// Whether the target store's heartbeat shows that it has not executed the recovery `order`. Only heartbeats from
-    /// the second half of the round `search` count, since the order may have been in flight when that round began.
+    /// the second half of `round` count, since the order may have been in flight when the round began.
     fn is_unexecuted(&self, order: &Recovery, search: &RecoveryRound) -> bool {
         let heard = self.leader.view().stores.get(&order.new_shards[0].peers[0].store);
         heard.filter(|heard| self.now.since(heard.received_at) < self.now.since(search.started_at) / 2).is_some_and(
@@ -59,7 +60,8 @@ impl Prophet {
         known.is_some_and(|known| known.epoch.quorum_losses() > target.epoch.quorum_losses())
     }
 
-    /// Reports to the administrator the recovery orders that stayed pending for the whole round.
+    /// Reports to the administrator the shard recoveries that their stores have failed to execute during the whole
+    /// `round`.
     pub(super) fn report_overdue(&mut self, search: &RecoveryRound) {
         for target in &search.pending_targets {
             let shard = target.id;

@@ -21,9 +21,9 @@ pub(super) struct TargetStore {
 
 /// The stores that can accept replicas, in ascending order of load.
 pub(super) struct TargetCandidates {
-    /// Candidate lists by label depth. List `n` has the least loaded store for each combination of capacity and values
-    /// of the first `n + 1` location labels. A store that may lack space for a shard is listed, but does not displace
-    /// the next one of its group. The last list has all stores.
+    /// Short lists of target stores, so that a search need not examine every store. List `n` groups the stores by
+    /// capacity and by their first `n + 1` location labels, and has only the least loaded store of each group. If that
+    /// store may lack space for a shard, the next one of its group is listed too. The last list has all stores.
     by_label_depth: Vec<Vec<TargetStore>>,
 }
 
@@ -49,9 +49,9 @@ impl TargetCandidates {
         TargetCandidates { by_label_depth }
     }
 
-    /// Returns the candidates for moving the shard's replica off `source`. That replica shares a prefix of its location
-    /// labels with another replica, and the target must not share a longer one. Stores that agree on one more label
-    /// than that prefix are either all too near or all far enough, so one of each such group suffices.
+    /// Returns the candidates for moving the shard's replica off `source`. The move must not bring the replica nearer
+    /// to its peers. For example, if the replica shares no zone with a peer, only the target's zone decides whether it
+    /// qualifies, so one candidate per zone suffices.
     pub fn for_shard(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat, source: StoreId) -> &[TargetStore] {
         &self.by_label_depth
             [cluster.location_labels().len() - cluster.isolation(source, other_stores(heartbeat, source))]

@@ -28,7 +28,7 @@ use crate::{
 pub type Scheduler = fn(&Cluster, &mut StoreScan) -> Option<(ShardId, OperatorDraft)>;
 
 /// All schedulers, with the kind of operator that each creates. The space scheduler runs before the shard balancer, so
-/// that full stores can shed replicas before balancing occupies the target stores.
+/// that full stores can shed replicas before balancing moves use up the operator and snapshot limits.
 pub const ALL: [(OperatorKind, Scheduler); 3] = [
     (OperatorKind::BalanceLeaders, leaders::schedule),
     (OperatorKind::BalanceShards, space::schedule),

@@ -24,8 +24,9 @@ impl StoreScan {
         self.scanned_replicas = 0;
     }
 
-    /// Calls `look` on each store that earlier rounds have not ruled out, and returns the first result. Each store
-    /// comes with its replica count, which a fruitless scan charges to the round's budget.
+    /// Calls `find_move` on each store that earlier scheduling rounds have not ruled out, and returns the first result.
+    /// Each store comes with its replica count. If the store yields no move, that count is charged to this round's
+    /// limit on scanned replicas.
     pub fn find<T>(
         &mut self,
         stores: impl Iterator<Item = (StoreId, u64)>,

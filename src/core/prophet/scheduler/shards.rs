@@ -37,8 +37,8 @@ struct LoadThresholds {
 #[derive(Clone, Copy)]
 struct ReplicaMove {
     target: TargetStore,
-    /// The number of shards that the other replicas' stores have in common with the target, minus the number that they
-    /// have in common with the source.
+    /// How much the move helps to keep shards on few distinct sets of stores: the number of shards that the stores of
+    /// the shard's other replicas share with the target, minus the number that they share with the source.
     affinity_gain: i64,
 }
 
@@ -63,21 +63,23 @@ pub fn schedule(cluster: &Cluster, search: &mut StoreScan) -> Option<(ShardId, O
     search.find(sources, |source| pick_move_from(cluster, source, &candidates, levels, gain_min))
 }
 
-/// Whether the cluster would be balanced once the shards that are already moving had moved their other replicas too. No
-/// further shard may then leave its copyset (the set of stores that hold its replicas), or balancing would end with
-/// many shards halfway between two copysets.
+/// Whether balancing should finish the shards that it has begun to move before it starts on others. Balancing moves a
+/// shard from one copyset (set of stores) to another, one replica at a time. If the remaining replicas of the moving
+/// shards suffice to balance the cluster, starting on more shards would leave many of them halfway between two
+/// copysets.
 fn must_await_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average: f64) -> bool {
     let replicas = cluster.settings.max_replicas;
     let following = cluster.view.operators.count(OperatorKind::BalanceShards) * (replicas as u64 - 1);
     let surplus: f64 =
         stores.iter().map(|(store, load)| (load - average).max(0.0) * cluster.view.capacity_share(*store)).sum();
-    // With fewer than `2 * replicas` stores, no two copysets are disjoint.
+    // With fewer than `2 * replicas` stores, a shard cannot move all of its replicas to other stores, so there is
+    // nothing to wait for.
     stores.len() >= 2 * replicas && following > 0 && following as f64 >= surplus
 }
 
 /// Returns the replica move from `source` with the highest [`ReplicaMove::affinity_gain`], which keeps shards on few
-/// distinct sets of stores (copysets). A shard that has begun to leave a copyset has little in common with the rest of
-/// it, so its other replicas move next, to the copyset of the first moved replica.
+/// distinct sets of stores (copysets). Once one replica of a shard has moved to another copyset, moving the others
+/// after it has a high gain, so they follow next.
 fn pick_move_from(
     cluster: &Cluster,
     source: StoreId,
@@ -87,7 +89,8 @@ fn pick_move_from(
 ) -> Option<(ShardId, OperatorDraft)> {
     let load = cluster.load_score(source);
     let mut shards = cluster.view.shards_on(source).filter(|heartbeat| is_movable(cluster, heartbeat));
-    // Shards on the same stores have the same moves, unless their sizes forbid one.
+    // Examine only one movable shard per set of stores. Shards on the same stores have the same possible moves, unless
+    // one is too large for a target.
     let mut movable_sets = BTreeSet::new();
     let mut find_move = |heartbeat: &ShardHeartbeat| {
         let mut others: Vec<_> = other_stores(heartbeat, source).collect();
@@ -186,8 +189,8 @@ fn balance_move_blocker(
     target: StoreId,
     difference: f64,
 ) -> Option<String> {
-    // A store that has shed replicas for lack of space has a low load, but must not get them back from stores with more
-    // space.
+    // The target must not end up at a worse space level than the source. Otherwise a store that has shed replicas for
+    // lack of space would get them back because of its low load.
     if let Some(why) =
         move_blocker(cluster, heartbeat, source, target, cluster.space_level(source).min(SpaceLevel::Tight))
     {
@@ -200,8 +203,8 @@ fn balance_move_blocker(
 }
 
 /// Returns the minimum load difference needed to move a replica of this weight, so that the source still has at least
-/// as much load as the target afterwards. A smaller source is treated as being as large as the target, or a tiny disk
-/// could never lose its last replica.
+/// as much load as the target afterwards. A source with less capacity than the target is treated as having the target's
+/// capacity. Otherwise the last replica on a tiny disk would weigh too much ever to move.
 fn required_load_gap(cluster: &Cluster, weight: f64, source: StoreId, target: StoreId) -> f64 {
     let source = cluster.view.capacity_share(source);
     let target = cluster.view.capacity_share(target);

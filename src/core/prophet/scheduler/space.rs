@@ -32,8 +32,9 @@ pub fn schedule(cluster: &Cluster, search: &mut StoreScan) -> Option<(ShardId, O
     search.find(sources, |source| pick_largest_move(cluster, source, &candidates))
 }
 
-/// Returns a move for the largest replica on `source` that has a target, so that few moves are needed. Shards with an
-/// unresponsive voter move too, because with another voter on a full store they have no quorum that accepts writes.
+/// Returns a move for the largest replica on `source` that has a target, so that few moves are needed. Unlike
+/// balancing, this also moves shards that have an unresponsive voter: with a second voter on a full store, such a shard
+/// has no quorum that accepts writes.
 fn pick_largest_move(
     cluster: &Cluster,
     source: StoreId,

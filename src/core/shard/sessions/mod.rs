@@ -41,11 +41,12 @@ pub(super) struct SessionSummary {
     entry_count: u32,
     /// The sum of the entries' hashes, which makes the entries part of the state that replicas compare.
     hash: u64,
-    /// The floor that applies to all users: sequence numbers up to this one are rejected.
+    /// Sequence numbers up to this one are rejected for all users, because sessions that the shard no longer tracks may
+    /// have used them.
     floor: u64,
     /// The highest sequence number that was ever executed.
     highest_number: u64,
-    /// The shard's service time at the last pruning.
+    /// The shard's service time (its clock minus outages) when idle sessions were last removed.
     pruned_at: u64,
     /// Whether an authenticated user has written in a session. Until then, an anonymous write need not scan other
     /// users' entries.
@@ -72,8 +73,8 @@ impl SessionSummary {
             probe!(Retries, "a retry in a session meets the result of its first try");
             return Ok(Ok(Some(judged)));
         }
-        // A floor (the highest sequence number of expired sessions) also applies to a session that has an entry: an
-        // absorbed shard may have expired that session at a later number.
+        // Reject the numbers of expired sessions even if this session still has an entry. A shard that was merged into
+        // this one may have seen a later write of the same session, and then expired it.
         let used = entries.iter().map(|entry| entry.number).fold(self.floor, u64::max);
         if sequence.number <= used {
             probe!(Retries, "a shard refuses an old number of a session");
@@ -82,7 +83,8 @@ impl SessionSummary {
         Ok(Ok(None))
     }
 
-    /// Returns the session entries and user floors that may cover an earlier attempt of this write.
+    /// Returns the entries that may cover an earlier attempt of this write: those of its session, and those that hold
+    /// the highest sequence number of a user's expired sessions.
     ///
     /// Nodes learn of the cluster's first user at different times, so one attempt of a write may be anonymous and the
     /// next authenticated, or the reverse. An anonymous caller has all permissions, so it may share every user's
@@ -122,7 +124,8 @@ impl SessionSummary {
     ) -> Result<Option<[u8; 16]>, EngineError> {
         let owner = SessionKey::from_sequence(sequence);
         let last = rows::get(shard, owner, batch)?;
-        // A transaction releases its locks after it has responded, so the session's next write may already be recorded.
+        // Keep a newer entry. A transaction is recorded when it releases its locks, which happens after it has
+        // responded, so the session's next write may have been recorded first.
         if last.is_some_and(|last| last.number >= sequence.number) {
             return Ok(None);
         }
@@ -141,7 +144,7 @@ impl SessionSummary {
         Ok(last.and_then(|last| last.result).map(|(hash, _)| hash))
     }
 
-    /// Merges in the sessions of an absorbed shard.
+    /// Adds the client sessions of a shard that is merged into this one.
     pub fn absorb(
         &mut self,
         shard: ShardId,
@@ -178,7 +181,8 @@ impl SessionSummary {
         Ok(table)
     }
 
-    /// Stores `table` as the session rows of a replica that starts from this summary.
+    /// Writes the client sessions in `table`, which arrived with a raft snapshot or a split, as the replica's rows.
+    /// Fails if they do not match this summary.
     pub fn install(&self, shard: ShardId, table: SessionTable, batch: &mut Batch) -> Result<(), EngineError> {
         self.check(shard, &table)?;
         if self.is_used() {
@@ -208,7 +212,7 @@ impl SessionSummary {
         let mut old = self.load(shard, batch)?;
         let mut new = old.clone();
         for (owner, entry) in added.0 {
-            // Reset the entry's time, which comes from the absorbed shard's clock.
+            // Reset the entry's time, which is on the clock of the shard that was merged into this one.
             new.insert_if_higher(owner, Entry { time, ..entry });
         }
         self.floor = self.floor.max(new.prune(time));

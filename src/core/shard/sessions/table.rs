@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::{ConditionResult, Sequence};
 
-/// A session expires after this many milliseconds of service time without a write.
+/// A client session expires after this many milliseconds without a write, not counting outages of the shard.
 pub(super) const IDLE_TIMEOUT_MILLIS: u64 = 10 * 60_000;
-/// The number of entries that triggers pruning. At about 60 bytes each, they fit into any network frame together with a
-/// merged shard's rows.
+/// The number of session entries that triggers pruning. A merge sends all entries, of about 60 bytes each, in one
+/// message with the shard's rows, and that message must fit into a network frame.
 pub(super) const ENTRIES_MAX: u32 = 4096;
 /// The maximum number of sessions left after pruning. The gap to [`ENTRIES_MAX`] amortizes pruning over many writes.
 pub(super) const SESSIONS_KEPT: usize = 3072;
@@ -44,9 +44,10 @@ impl SessionKey {
 pub(super) struct Entry {
     /// The highest used sequence number. Writes with numbers up to this one are no longer executed.
     pub number: u64,
-    /// The shard's service time when the entry last changed.
+    /// The shard's service time (its clock minus outages) when the entry last changed.
     pub time: u64,
-    /// The hash of the write's id, and the write's result. `None` for a floor entry.
+    /// The hash of the write's id, and the write's result. `None` if the entry only holds the highest sequence number
+    /// of a user's expired sessions.
     pub result: Option<([u8; 16], ConditionResult)>,
 }
 
@@ -68,8 +69,9 @@ impl SessionTable {
         }
     }
 
-    /// Evicts idle and excess sessions, and raises their users' floors instead. Returns the highest floor that was
-    /// itself evicted, which the caller must apply to all users.
+    /// Evicts idle and excess sessions. Each user keeps a *floor*, the highest sequence number of their evicted
+    /// sessions, up to which writes are rejected. Returns the highest floor that was itself evicted, which the caller
+    /// must apply to all users.
     pub(super) fn prune(&mut self, time: u64) -> u64 {
         let mut count_by_user = BTreeMap::new();
         let mut sessions = Vec::new();
