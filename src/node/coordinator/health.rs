@@ -42,14 +42,14 @@ impl HealthChecker {
     /// Diagnoses the cluster's health, including which nodes can safely be stopped.
     pub fn diagnose(&self) -> BoxFuture<'_, Diagnosis> {
         Box::pin(async move {
-            let began = self.router.env().now();
-            let overseen = within(self.router.env(), PROPHET_TIMEOUT, self.fetch_health_view()).await;
-            let overseen = overseen.unwrap_or_else(|| Err("no member answers in time".into()));
-            let has_prophet = overseen.is_ok();
-            let call = self.poll_nodes(overseen);
+            let started_at = self.router.env().now();
+            let health_view = within(self.router.env(), PROPHET_TIMEOUT, self.fetch_health_view()).await;
+            let health_view = health_view.unwrap_or_else(|| Err("no member answers in time".into()));
+            let has_prophet = health_view.is_ok();
+            let poll = self.poll_nodes(health_view);
             let verifier = Verifier::new(self.router.clone());
-            let (call, long_locks, hot_keys, (last_backup, last_point), orphaned_ranges) = join5(
-                call,
+            let (poll, long_locks, hot_keys, (last_backup, last_restore_point), orphaned_ranges) = join5(
+                poll,
                 self.long_locks(),
                 self.hot_keys(has_prophet),
                 join(
@@ -59,13 +59,13 @@ impl HealthChecker {
                 verifier.orphaned_ranges(),
             )
             .await;
-            let mut diagnosis = call.diagnose();
+            let mut diagnosis = poll.diagnose();
             diagnosis.orphaned_ranges = orphaned_ranges;
             diagnosis.hot_keys = hot_keys;
             diagnosis.last_backup = last_backup;
-            diagnosis.last_restore_point = last_point;
+            diagnosis.last_restore_point = last_restore_point;
             diagnosis.add_long_locks(long_locks);
-            self.recheck(&mut diagnosis, began, |_| true).await;
+            self.recheck(&mut diagnosis, started_at, |_| true).await;
             diagnosis
         })
     }
@@ -74,14 +74,14 @@ impl HealthChecker {
     /// result are meaningless.
     pub fn diagnose_shards<'a>(&'a self, cluster: &'a ClusterStatus) -> BoxFuture<'a, Diagnosis> {
         Box::pin(async move {
-            let began = self.router.env().now();
+            let started_at = self.router.env().now();
             // Poll nobody if this node is not registered, because no store would respond.
             let (routes, stores) = match cluster.store.is_none() {
                 true => Default::default(),
                 false => (cluster.routes.clone(), self.stores_to_poll(cluster.stores.clone())),
             };
             let stores = self.poll_stores(stores).await;
-            let call = HealthPoll {
+            let poll = HealthPoll {
                 leader: ProphetLeaderStatus::WarmingUp,
                 prophet_error: (!cluster.is_fresh).then(|| "no member answers".into()),
                 settings: None,
@@ -93,21 +93,21 @@ impl HealthChecker {
                 disks: BTreeMap::new(),
                 slow_stores: Vec::new(),
             };
-            let mut diagnosis = call.diagnose();
-            self.recheck(&mut diagnosis, began, |diagnosis| !diagnosis.unavailable_shards().is_empty()).await;
+            let mut diagnosis = poll.diagnose();
+            self.recheck(&mut diagnosis, started_at, |diagnosis| !diagnosis.unavailable_shards().is_empty()).await;
             diagnosis
         })
     }
 
-    /// Polls the stores again while `diagnosis` shows problems that may be transient and `matters` returns true.
-    async fn recheck(&self, diagnosis: &mut Diagnosis, began: Instant, matters: fn(&Diagnosis) -> bool) {
-        for pause in RECHECK_DELAYS {
+    /// Polls the stores again while `diagnosis` shows problems that may be transient and `should_recheck` returns true.
+    async fn recheck(&self, diagnosis: &mut Diagnosis, started_at: Instant, should_recheck: fn(&Diagnosis) -> bool) {
+        for delay in RECHECK_DELAYS {
             let stores = diagnosis.stores_to_repoll();
-            let is_late = self.router.env().now().since(began) + pause > PROPHET_TIMEOUT;
-            if stores.is_empty() || is_late || !matters(diagnosis) {
+            let is_late = self.router.env().now().since(started_at) + delay > PROPHET_TIMEOUT;
+            if stores.is_empty() || is_late || !should_recheck(diagnosis) {
                 break;
             }
-            self.router.env().sleep(pause).await;
+            self.router.env().sleep(delay).await;
             diagnosis.merge_repoll(self.poll_stores(stores).await);
         }
     }
@@ -259,20 +259,20 @@ impl HealthChecker {
             return Err("this node is not registered yet".into());
         }
         match self.router.prophet().call(ProphetRequest::HealthView).await? {
-            ProphetReply::HealthView(oversight) => Ok(*oversight),
+            ProphetReply::HealthView(health_view) => Ok(*health_view),
             _ => Err("its reply has an unexpected type".into()),
         }
     }
 
     /// Polls the nodes that Prophet listed, or those in the address book if Prophet did not respond.
-    async fn poll_nodes(&self, oversight: Result<ProphetHealthView, String>) -> HealthPoll {
-        let prophet_error = oversight.as_ref().err().cloned();
-        let ExpectedCluster { leader, settings, routes, stores, members, silent_members } = match oversight {
-            Ok(oversight) => ExpectedCluster::from_prophet(oversight),
+    async fn poll_nodes(&self, health_view: Result<ProphetHealthView, String>) -> HealthPoll {
+        let prophet_error = health_view.as_ref().err().cloned();
+        let ExpectedCluster { leader, settings, routes, stores, members, silent_members } = match health_view {
+            Ok(health_view) => ExpectedCluster::from_prophet(health_view),
             Err(_) => {
-                let known = self.router.address_book().clone();
-                let silence = self.router.last_prophet_contact().map(|heard| self.router.env().now().since(heard));
-                ExpectedCluster::from_address_book(known, self.router.routes_and_stores().0, silence)
+                let address_book = self.router.address_book().clone();
+                let silence = self.router.last_prophet_contact().map(|last_contact| self.router.env().now().since(last_contact));
+                ExpectedCluster::from_address_book(address_book, self.router.routes_and_stores().0, silence)
             }
         };
         let stores = self.stores_to_poll(stores);
@@ -333,13 +333,13 @@ impl HealthChecker {
     }
 
     /// Checks whether a Prophet member takes part in its group. A member that knows no leader is disconnected or has
-    /// lost its data directory. `is_missed` is set if Prophet's leader gets no messages from it.
-    async fn poll_member(&self, member: &MemberInfo, is_missed: bool) -> MemberPollStatus {
+    /// lost its data directory. `is_silent` is set if Prophet's leader gets no messages from it.
+    async fn poll_member(&self, member: &MemberInfo, is_silent: bool) -> MemberPollStatus {
         let request = Request::Prophet(ProphetRequest::Settings);
         let store = self.router.store();
         let own = self.router.address_book().stores.get(&store).map(|store| store.node);
         match self.router.rpc().call(Channel::Prophet, &member.rpc_address, request, self.peer_timeout()).await {
-            Ok(Response::Prophet(ProphetReply::Settings(_) | ProphetReply::NotLeader(Some(_)))) if !is_missed => {
+            Ok(Response::Prophet(ProphetReply::Settings(_) | ProphetReply::NotLeader(Some(_)))) if !is_silent => {
                 MemberPollStatus::Participating
             }
             Ok(_) => MemberPollStatus::Disconnected,
@@ -363,8 +363,8 @@ struct ExpectedCluster {
 }
 
 impl ExpectedCluster {
-    fn from_prophet(oversight: ProphetHealthView) -> ExpectedCluster {
-        let ProphetHealthView { routes, stores, members, silent_members, settings, repairs, blocked } = oversight;
+    fn from_prophet(health_view: ProphetHealthView) -> ExpectedCluster {
+        let ProphetHealthView { routes, stores, members, silent_members, settings, repairs, blocked } = health_view;
         let leader =
             repairs.map_or(ProphetLeaderStatus::WarmingUp, |repairs| ProphetLeaderStatus::Active { repairs, blocked });
         ExpectedCluster { leader, settings: Some(settings), routes, stores, members, silent_members }
@@ -372,8 +372,8 @@ impl ExpectedCluster {
 
     /// Builds the expected cluster from this node's address book, because Prophet has not responded for the duration
     /// `silence`.
-    fn from_address_book(known: AddressBook, routes: Vec<ShardRoute>, silence: Option<Duration>) -> ExpectedCluster {
-        let AddressBook { settings, stores, members, .. } = known;
+    fn from_address_book(address_book: AddressBook, routes: Vec<ShardRoute>, silence: Option<Duration>) -> ExpectedCluster {
+        let AddressBook { settings, stores, members, .. } = address_book;
         let stores = stores.into_values().map(|store| StoreInfo { heartbeat_age_ms: None, ..store }).collect();
         ExpectedCluster {
             leader: ProphetLeaderStatus::Unresponsive(silence),

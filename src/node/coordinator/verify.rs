@@ -59,11 +59,11 @@ impl Verifier {
     /// Returns the orphaned ranges of each responding store: the rows that it has kept from former replicas.
     pub async fn orphaned_ranges(&self) -> Vec<(StoreInfo, Vec<LeaderlessReplica>)> {
         let responses = self.broadcast_disk_request(DiskRequest::OrphanedRanges).await.into_iter();
-        let kept = responses.filter_map(|(store, reply)| match reply? {
+        let by_store = responses.filter_map(|(store, reply)| match reply? {
             DiskReply::OrphanedRanges(orphaned_ranges) => Some((store, orphaned_ranges)),
             _ => None,
         });
-        kept.collect()
+        by_store.collect()
     }
 
     /// Sends a disk `request` to each active store, and returns its reply, or `None` if it does not respond.
@@ -126,9 +126,9 @@ impl Verifier {
     /// Starts a verification on all responding stores, waits for it to finish, and returns the verified stores. Stores
     /// with a corrupt file are skipped. Fails if a store stops responding, or finds corruption that it cannot repair.
     pub async fn verify_all(&self) -> Result<BTreeSet<StoreId>, String> {
-        let begun = self.disk_reports(DiskRequest::Verify).await.into_iter().filter_map(|(_, report)| report);
-        let awaited: BTreeSet<_> =
-            begun.filter(|report| report.corrupt_file.is_none()).map(|report| report.store).collect();
+        let reports = self.disk_reports(DiskRequest::Verify).await.into_iter().filter_map(|(_, report)| report);
+        let verifying: BTreeSet<_> =
+            reports.filter(|report| report.corrupt_file.is_none()).map(|report| report.store).collect();
         let mut polls_left = REPAIR_POLLS;
         loop {
             self.router.env().sleep(PROGRESS_POLL_INTERVAL).await;
@@ -137,7 +137,7 @@ impl Verifier {
             let reports: BTreeMap<_, _> = reports.map(|report| (report.store, report)).collect();
             let mut is_done = true;
             let mut corrupt_store = None;
-            for store in &awaited {
+            for store in &verifying {
                 let report = reports.get(store).filter(|report| report.corrupt_file.is_none());
                 let found = report.and_then(|report| Some((report.corrupt_values, report.verification.as_ref()?)));
                 let (values, progress) = found.ok_or_else(|| format!("{store} has not read all its data"))?;
@@ -148,7 +148,7 @@ impl Verifier {
             }
             match corrupt_store {
                 _ if !is_done => {}
-                None => return Ok(awaited),
+                None => return Ok(verifying),
                 Some(store) if polls_left == 0 => return Err(format!("{store} has damage that it cannot repair")),
                 Some(_) => polls_left -= 1,
             }
@@ -160,7 +160,7 @@ impl Verifier {
         Box::pin(async move {
             let mut comparison = ReplicaComparison::default();
             let mut earlier = HashHistory::new();
-            let until = self.router.env().now() + COMPARISON_TIMEOUT;
+            let deadline = self.router.env().now() + COMPARISON_TIMEOUT;
             loop {
                 let mut poll = Vec::new();
                 let (replies, voters) = join(self.broadcast_disk_request(DiskRequest::Hashes), self.voters()).await;
@@ -173,7 +173,7 @@ impl Verifier {
                     }
                 }
                 comparison.add(poll, &voters, &mut earlier);
-                if comparison.undecided.is_empty() || is_last || self.router.env().now() >= until {
+                if comparison.undecided.is_empty() || is_last || self.router.env().now() >= deadline {
                     return comparison;
                 }
                 self.router.env().sleep(COMPARISON_POLL_INTERVAL).await;
@@ -237,15 +237,15 @@ mod tests {
     /// Runs a comparison over `polls`, with stores 1 and 2 as the voters of every shard.
     fn compare(polls: &[HashPoll]) -> ReplicaComparison {
         let voters = VotersByShard::from([1, 2, 3].map(|shard| (ShardId(shard), [StoreId(1), StoreId(2)].into())));
-        let mut found = ReplicaComparison::default();
+        let mut comparison = ReplicaComparison::default();
         let mut earlier = HashHistory::new();
         for poll in polls {
             let replicas = poll.iter().map(|(shard, store, hashes)| {
                 (StoreId(*store), ReplicaHashes { shard: ShardId(*shard), hashes: hashes.to_vec() })
             });
-            found.add(replicas.collect(), &voters, &mut earlier);
+            comparison.add(replicas.collect(), &voters, &mut earlier);
         }
-        found
+        comparison
     }
 
     /// Returns a result in which shard 1 is equal, shard 2 differs and shard 3 is undecided.

@@ -53,9 +53,9 @@ impl Admin {
     pub async fn submit_command(&self, request: AdminRequest) -> Result<(), Error> {
         // A new cluster accepts writes only once all its members have joined. Removing a member before then would make
         // it wait forever.
-        let waits = matches!(request, AdminRequest::RemoveMember(_));
-        planted!(RemoveMemberEarly, let waits = false);
-        if waits {
+        let needs_writable_cluster = matches!(request, AdminRequest::RemoveMember(_));
+        planted!(RemoveMemberEarly, let needs_writable_cluster = false);
+        if needs_writable_cluster {
             self.router.require_writable()?;
         }
         let command = self.router.send_prophet_command(ProphetRequest::Admin(request));

@@ -67,9 +67,9 @@ impl<'a> ScanSelection<'a> {
         ScanSelection { detail, order, rows_max, bytes_max, filter: None }
     }
 
-    pub fn filtered_keys(sieve: &'a dyn KeyFilter) -> Self {
+    pub fn filtered_keys(filter: &'a dyn KeyFilter) -> Self {
         ScanSelection {
-            filter: Some(sieve),
+            filter: Some(filter),
             ..ScanSelection::new(ScanDetail::Keys, Order::Ascending, usize::MAX, usize::MAX)
         }
     }
@@ -78,26 +78,26 @@ impl<'a> ScanSelection<'a> {
         PageCollector::new(ranges.to_vec(), self.order, self.rows_max, self.bytes_max)
     }
 
-    fn next_page(&self, join: &PageCollector) -> Option<PageRequest> {
-        let (range, rows_left, bytes_left) = join.next_request()?;
+    fn next_page(&self, collector: &PageCollector) -> Option<PageRequest> {
+        let (range, rows_left, bytes_left) = collector.next_request()?;
         let (rows_max, bytes_max) = self.filter.map_or((rows_left, bytes_left), KeyFilter::page_limits);
         Some(PageRequest { range, order: self.order, rows_max, bytes_max, detail: self.detail })
     }
 
-    /// Filters a page's `rows` and appends them to the collector `join`. Returns the number of rows kept.
+    /// Filters a page's `rows` and appends them to the collector `collector`. Returns the number of rows kept.
     fn push(
         &self,
-        join: &mut PageCollector,
+        collector: &mut PageCollector,
         mut rows: Vec<(Bytes, Bytes)>,
         next: Option<&[u8]>,
     ) -> Result<usize, Error> {
-        if let Some(sieve) = self.filter {
-            rows.retain(|(key, _)| sieve.keeps(key));
-            let (keys, bytes) = join.size();
-            sieve.reserve_memory(keys + rows.len(), bytes + total_row_bytes(&rows))?;
+        if let Some(filter) = self.filter {
+            rows.retain(|(key, _)| filter.keeps(key));
+            let (keys, bytes) = collector.size();
+            filter.reserve_memory(keys + rows.len(), bytes + total_row_bytes(&rows))?;
         }
         let count = rows.len();
-        join.push(rows, next);
+        collector.push(rows, next);
         Ok(count)
     }
 
@@ -206,8 +206,8 @@ impl Gateway {
             }
             let give_up_at =
                 *give_up_at.get_or_insert(self.env.now() + self.router.deadline() / ROUNDS_DEADLINE_DIVISOR);
-            let verdicts = self.check_parts(&parts).await?;
-            if !verdicts.contains(&false) {
+            let unchanged = self.check_parts(&parts).await?;
+            if !unchanged.contains(&false) {
                 probe!(Reads, round > 0, "a scan finds one moment after it has read a changed part again");
                 return Ok(Some(found));
             }
@@ -216,10 +216,10 @@ impl Gateway {
             }
             rounds.unchanged.clear();
             let mut rows = found.rows.into_iter();
-            for (part, is_unchanged) in parts.into_iter().zip(verdicts) {
-                let own = rows.by_ref().take(part.row_count).collect();
+            for (part, is_unchanged) in parts.into_iter().zip(unchanged) {
+                let part_rows = rows.by_ref().take(part.row_count).collect();
                 if is_unchanged {
-                    rounds.unchanged.insert(part.range.start.clone(), (part, own));
+                    rounds.unchanged.insert(part.range.start.clone(), (part, part_rows));
                 }
             }
         }
@@ -235,17 +235,17 @@ impl Gateway {
         rounds: &mut ScanRounds,
         is_first_round: bool,
     ) -> Result<Option<(ScanPage, Vec<CollectedPart>)>, Error> {
-        let mut join = selection.new_collector(ranges);
+        let mut collector = selection.new_collector(ranges);
         let mut parts = Vec::new();
-        while let Some(mut request) = selection.next_page(&join) {
+        while let Some(mut request) = selection.next_page(&collector) {
             let part = match rounds.reuse(&mut request) {
                 Some(part) => part,
                 None => {
                     // The first part needs no revision if it turns out to be the only one, because a single atomic page
                     // is not checked for changes.
                     let is_optional = is_first_round && parts.is_empty();
-                    let proof = if is_optional { RevisionNeed::IfFree } else { RevisionNeed::Needed };
-                    self.router.read_part(self.origin(), request.clone(), proof).await?
+                    let revision_need = if is_optional { RevisionNeed::IfFree } else { RevisionNeed::Needed };
+                    self.router.read_part(self.origin(), request.clone(), revision_need).await?
                 }
             };
             let ScanPart { rows, next, revision, is_atomic, ends_at_lock } = part;
@@ -254,10 +254,10 @@ impl Gateway {
                 return Ok(None);
             }
             let (range, next) = covered_range(request.range, selection.order, next);
-            let row_count = selection.push(&mut join, rows, next.as_deref())?;
+            let row_count = selection.push(&mut collector, rows, next.as_deref())?;
             parts.push(CollectedPart { range, row_count, revision, is_atomic });
         }
-        Ok(Some((join.finish(), parts)))
+        Ok(Some((collector.finish(), parts)))
     }
 
     /// Returns, for each of `parts`, whether it is unchanged since it was read.
@@ -277,22 +277,22 @@ impl Gateway {
         let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(ScanPage::default()) };
         let needed = KeyRange { start: first.start.clone(), end: last.end.clone() };
         let deadline = self.env.now() + self.router.deadline();
-        let failure = loop {
-            let share = match self.snapshots.acquire_shared(&needed, deadline).await {
-                Ok(share) => share,
-                Err(failure) => break failure,
+        let error = loop {
+            let handle = match self.snapshots.acquire_shared(&needed, deadline).await {
+                Ok(handle) => handle,
+                Err(error) => break error,
             };
-            match self.read_snapshot(share.id, ranges, selection).await? {
+            match self.read_snapshot(handle.id, ranges, selection).await? {
                 Ok(found) => return Ok(found),
-                Err(failure) if failure.cause() == Cause::ValueLost => return Err(failure),
-                Err(failure) if self.env.now() >= deadline => break failure,
+                Err(error) if error.cause() == Cause::ValueLost => return Err(error),
+                Err(error) if self.env.now() >= deadline => break error,
                 // Retry: a store has restarted, or the snapshot lacks the shard that holds a primary lock.
                 Err(_) => probe!(ConsistentSnapshots, "a scan loses its shared cut, and waits for the next one"),
             }
         };
-        let why = format!("the keys keep changing, so this scan needs a snapshot, but {failure}");
+        let reason = format!("the keys keep changing, so this scan needs a snapshot, but {error}");
         let remedy = format!("{} needs none, and may show a part of a transaction", selection.suggested_alternative());
-        Err(Error::new(Cause::Unavailable, format!("{why}; {remedy}")))
+        Err(Error::new(Cause::Unavailable, format!("{reason}; {remedy}")))
     }
 
     /// Reads the `selection` from a consistent snapshot. The inner error is a failure to read the snapshot, and the
@@ -303,13 +303,13 @@ impl Gateway {
         ranges: &[KeyRange],
         selection: ScanSelection<'_>,
     ) -> Result<Result<ScanPage, Error>, Error> {
-        let mut join = selection.new_collector(ranges);
-        while let Some(request) = selection.next_page(&join) {
+        let mut collector = selection.new_collector(ranges);
+        while let Some(request) = selection.next_page(&collector) {
             match self.read_snapshot_page(snapshot, request).await {
-                Ok((rows, next)) => selection.push(&mut join, rows, next.as_deref())?,
-                Err(failure) => return Ok(Err(failure)),
+                Ok((rows, next)) => selection.push(&mut collector, rows, next.as_deref())?,
+                Err(error) => return Ok(Err(error)),
             };
         }
-        Ok(Ok(join.finish()))
+        Ok(Ok(collector.finish()))
     }
 }

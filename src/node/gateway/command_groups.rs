@@ -33,7 +33,7 @@ impl Gateway {
         self.check_keys(keys.iter().map(|(key, _)| (key, false)), KEYS_MAX)?;
         reject_reserved(keys.last().map(|(key, _)| key))?;
         let subject = KeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
-        let bytes = |looked: &UnlockedRead| encoded_bytes(&looked.seen);
+        let bytes = |read: &UnlockedRead| encoded_bytes(&read.seen);
         self.measure_with_key("txn", subject, bytes, self.transactions.read_once(keys, bytes_max)).await
     }
 
@@ -41,12 +41,12 @@ impl Gateway {
     /// conflict or a failed condition. With `is_stepwise`, each step is a separate write, and the shard may stop after
     /// any of them.
     pub async fn write_once(&self, program: Program, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
-        let run = self.transactions.prepare(program, None, CommitSizeLimit::SingleAttempt, |program, uses| {
+        let txn = self.transactions.prepare(program, None, CommitSizeLimit::SingleAttempt, |program, uses| {
             reject_reserved(uses.last().map(|(key, _)| *key))?;
             self.check_program(program, uses, KEYS_MAX)
         })?;
-        let subject = KeyAndSize(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
-        self.measure_with_key("txn", subject, encoded_bytes, self.transactions.run_once(run, is_stepwise)).await
+        let subject = KeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
+        self.measure_with_key("txn", subject, encoded_bytes, self.transactions.run_once(txn, is_stepwise)).await
     }
 }
 

@@ -73,10 +73,10 @@ impl Gateway {
     ) -> Result<ScanPage, Error> {
         loop {
             let parts = self.readable_ranges(range.clone())?;
-            let is_exposed = self.needs_reserved_check(&parts);
+            let needs_check = self.needs_reserved_check(&parts);
             let scan = self.scan_snapshot_ranges(snapshot, detail, parts, order, rows_max, bytes_max);
             let page = self.measure_with_key("scan", KeyAndSize::default(), ScanPage::bytes, scan).await?;
-            if !self.must_discard_page(is_exposed, &page).await? {
+            if !self.must_discard_page(needs_check, &page).await? {
                 return Ok(page);
             }
         }
@@ -105,12 +105,12 @@ impl Gateway {
         PageRequest { range, order, rows_max, bytes_max, detail }: PageRequest,
     ) -> Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error> {
         let page = self.snapshots.page_with_detail(snapshot, detail, range, order, rows_max, bytes_max).await?;
-        let shown = |(value, millis_left)| match detail {
+        let row_value = |(value, millis_left)| match detail {
             ScanDetail::Values => value,
             ScanDetail::Timed => TimedValue { value, millis_left, stamp: page.stamp }.into_row(),
             _ => Bytes::new(),
         };
-        Ok((page.rows.into_iter().filter_map(|row| Some((row.key, shown(row.content?)))).collect(), page.next))
+        Ok((page.rows.into_iter().filter_map(|row| Some((row.key, row_value(row.content?)))).collect(), page.next))
     }
 
     /// Returns the first page of a scan whose pages all reflect the same moment. Takes a consistent snapshot only if a
@@ -126,10 +126,10 @@ impl Gateway {
     ) -> Result<(ScanPage, Option<ConsistentSnapshotId>), Error> {
         loop {
             let parts = self.readable_ranges(range.clone())?;
-            let is_exposed = self.needs_reserved_check(&parts);
+            let needs_check = self.needs_reserved_check(&parts);
             let (page, snapshot) =
                 self.first_consistent_page(detail, &range, parts, order, rows_max, bytes_max).await?;
-            if !self.must_discard_page(is_exposed, &page).await? {
+            if !self.must_discard_page(needs_check, &page).await? {
                 return Ok((page, snapshot));
             }
             if let Some(snapshot) = snapshot {

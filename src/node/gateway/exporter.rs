@@ -109,8 +109,8 @@ impl Exporter {
     /// Returns the cluster's users and settings. Falls back to this node's cache if Prophet is unavailable, because a
     /// backup matters most when part of the cluster is lost.
     pub async fn metadata(&self) -> Result<ClusterMetadata, Error> {
-        let asking = async { (self.router.users().await, self.router.settings().await) };
-        let (users, settings, is_fresh) = match within(&self.env, PROPHET_TIMEOUT, asking).await {
+        let fetch = async { (self.router.users().await, self.router.settings().await) };
+        let (users, settings, is_fresh) = match within(&self.env, PROPHET_TIMEOUT, fetch).await {
             Some((Ok(users), Ok(settings))) => (users, Some(settings), true),
             _ => (self.access.users(), self.router.known_settings(), false),
         };

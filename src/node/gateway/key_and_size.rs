@@ -18,9 +18,9 @@ impl KeyAndSize {
     }
 }
 
-/// Returns the total size of the keys and values in `answer`, in bytes.
-pub(super) fn response_bytes(answer: &OpResult) -> usize {
-    match answer {
+/// Returns the total size of the keys and values in `response`, in bytes.
+pub(super) fn response_bytes(response: &OpResult) -> usize {
+    match response {
         OpResult::Found(Some(found), _) => found.value.len(),
         OpResult::Rows { rows, .. } | OpResult::Exported(Exported { rows, .. }) => {
             rows.iter().map(|(key, value)| key.len() + value.len()).sum()

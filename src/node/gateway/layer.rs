@@ -29,11 +29,11 @@ impl Gateway {
     /// enforces limits itself. `may_use_reserve` lets it use half of `limits.disk-reserve`.
     pub async fn transact_for_etcd(&self, program: Program, may_use_reserve: bool) -> Result<ProgramResult, Error> {
         self.router.require_store()?;
-        let run = self.transactions.prepare(program, None, CommitSizeLimit::Large, |_, _| Ok(()))?;
+        let txn = self.transactions.prepare(program, None, CommitSizeLimit::Large, |_, _| Ok(()))?;
         if may_use_reserve {
-            Box::pin(self.transactions.run_with_disk_reserve(&run)).await
+            Box::pin(self.transactions.run_with_disk_reserve(&txn)).await
         } else {
-            self.transactions.run(&run).await
+            self.transactions.run(&txn).await
         }
     }
 

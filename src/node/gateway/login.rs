@@ -59,11 +59,11 @@ impl Gateway {
             return UserSyncResult::UpToDate;
         }
         self.access.users_stale.notify_one();
-        let learnt = async {
+        let users_received = async {
             while matches!(self.access.identify(None), Caller::Anonymous) {
                 self.env.sleep(USERS_POLL_INTERVAL).await;
             }
         };
-        within(&self.env, USERS_TIMEOUT, learnt).await.map_or(UserSyncResult::TimedOut, |()| UserSyncResult::UpToDate)
+        within(&self.env, USERS_TIMEOUT, users_received).await.map_or(UserSyncResult::TimedOut, |()| UserSyncResult::UpToDate)
     }
 }

@@ -97,7 +97,7 @@ impl Gateway {
         if self.is_hidden_from_stats(&subject.0) {
             subject.0.clear();
         }
-        let timed = RequestTimer {
+        let timer = RequestTimer {
             gateway: self,
             kind,
             subject,
@@ -110,7 +110,7 @@ impl Gateway {
             Ok(()) => request.left_future(),
             Err(error) => std::future::ready(Err(error)).right_future(),
         };
-        request.inspect(move |result| timed.finish(result, bytes))
+        request.inspect(move |result| timer.finish(result, bytes))
     }
 
     /// Returns the caller's user name, or an empty string if the caller is not a user.

@@ -59,11 +59,11 @@ impl Gateway {
     pub async fn readiness(&self, is_strict: bool) -> Vec<ReadinessCheck> {
         let is_ready = |checks: &[ReadinessCheck]| !checks.iter().any(ReadinessCheck::fails);
         let mut checks = self.router.readiness_checks();
-        if let Some((trouble, why)) = checks[0].problem.as_mut().zip(self.access.why_not_joined()) {
-            *trouble += &format!(": {why}");
+        if let Some((problem, reason)) = checks[0].problem.as_mut().zip(self.access.why_not_joined()) {
+            *problem += &format!(": {reason}");
         }
-        if let Some(why) = self.access.missing_admin() {
-            checks.push(ReadinessCheck { name: "users", is_required: true, problem: Some(why.into()) });
+        if let Some(reason) = self.access.missing_admin() {
+            checks.push(ReadinessCheck { name: "users", is_required: true, problem: Some(reason.into()) });
         }
         if is_ready(&checks) {
             checks.push(self.router.check_service().await);
@@ -81,11 +81,11 @@ impl Gateway {
         }
         // Add the startup warnings, unless the node has not joined its cluster: the message of `why_not_joined`, added
         // above, already includes them.
-        if let Some(doubts) = self.status.startup_warnings().filter(|_| self.access.why_not_joined().is_none()) {
+        if let Some(warnings) = self.status.startup_warnings().filter(|_| self.access.why_not_joined().is_none()) {
             match checks.iter_mut().filter(|check| check.is_required).find_map(|check| check.problem.as_mut()) {
-                Some(trouble) => *trouble += &format!("; {doubts}"),
+                Some(problem) => *problem += &format!("; {warnings}"),
                 None => {
-                    checks.push(ReadinessCheck { name: "configuration", is_required: false, problem: Some(doubts) })
+                    checks.push(ReadinessCheck { name: "configuration", is_required: false, problem: Some(warnings) })
                 }
             }
         }
@@ -97,7 +97,7 @@ impl Gateway {
         if audience == MetricsAudience::Clients {
             self.metrics.keyspaces.set(&self.local_keyspaces());
         }
-        let now = ScrapeValues {
+        let values = ScrapeValues {
             in_flight: self.in_flight.load(Ordering::Relaxed),
             memory: self.env.resident_bytes(),
             cpu_time: self.env.process_cpu_time(),
@@ -106,7 +106,7 @@ impl Gateway {
             time_since_prophet_contact: self.router.time_since_prophet_contact(),
             round_trips: self.router.round_trips(),
         };
-        self.metrics.encode_text(&now, audience)
+        self.metrics.encode_text(&values, audience)
     }
 
     /// Resolves a Redis `SCAN` cursor to its key by querying the stores that may have issued it. Permissions are

@@ -124,11 +124,11 @@ impl CounterGuard<'_> {
     #[inline]
     fn try_increment(count: &AtomicUsize, max: usize) -> Option<CounterGuard<'_>> {
         let before = count.fetch_add(1, Ordering::Relaxed);
-        let counted = CounterGuard(count);
+        let guard = CounterGuard(count);
         if before < max {
-            return Some(counted);
+            return Some(guard);
         }
-        planted!(CountRefused, std::mem::forget(counted));
+        planted!(CountRefused, std::mem::forget(guard));
         probe!(Protocols, "a node has too many requests in flight");
         None
     }
@@ -162,7 +162,7 @@ impl Gateway {
     pub(crate) fn from_services(env: Platform, services: ClientServices, limits: &Limits) -> Gateway {
         let ClientServices { router, transactions, watches, snapshots, budget, access, metrics, stop } = services;
         let caller = access.caller(None);
-        let parts = GatewayShared {
+        let shared = GatewayShared {
             health: HealthChecker::new(router.clone()),
             recovery: RecoveryCoordinator::new(router.clone()),
             limits: limits.clone(),
@@ -180,10 +180,10 @@ impl Gateway {
             metrics,
             stop,
         };
-        let shared = Arc::new(parts);
-        gauge("requests in flight", &shared, |parts| parts.in_flight.load(Ordering::Relaxed));
-        gauge("requests in flight by address", &shared, |parts| parts.clients.sum(|client| &client.in_flight));
-        gauge("watchers by address", &shared, |parts| parts.clients.sum(|client| &client.watchers));
+        let shared = Arc::new(shared);
+        gauge("requests in flight", &shared, |shared| shared.in_flight.load(Ordering::Relaxed));
+        gauge("requests in flight by address", &shared, |shared| shared.clients.sum(|client| &client.in_flight));
+        gauge("watchers by address", &shared, |shared| shared.clients.sum(|client| &client.watchers));
         gauge("watchers in the metrics", &shared.metrics, |metrics| metrics.watchers.get().unsigned_abs() as usize);
         Gateway { shared, client: Arc::default(), caller, token: None, has_etcd_access: false }
     }
@@ -198,14 +198,14 @@ impl Gateway {
     /// delayed, so one client cannot lock out others behind the same proxy.
     pub async fn on_failed_login(&self) {
         let count = self.client.record_failed_login(self.env.now());
-        let most = self.limits.failed_logins_per_client_max;
-        if count == most + 1 {
+        let limit = self.limits.failed_logins_per_client_max;
+        if count == limit + 1 {
             log::warn!(
                 from = self.client.address,
                 "too many wrong tokens: their answers wait (limits.failed-logins-per-client-max)"
             );
         }
-        if count > most {
+        if count > limit {
             self.env.sleep(FAILED_LOGIN_WINDOW).await;
         }
     }
@@ -327,13 +327,13 @@ impl Gateway {
     /// Counts a request as in flight until the result is dropped. Fails if the node or the client address is at its
     /// limit.
     pub fn try_admit(&self) -> Result<InFlight<'_>, Overloaded> {
-        let Limits { requests_in_flight_max: all_max, requests_per_client_max: own_max, .. } = self.limits;
+        let Limits { requests_in_flight_max: node_max, requests_per_client_max: client_max, .. } = self.limits;
         // Take the node's slot before trying the client's. If two requests each took one of the last two slots, both
         // would be refused.
-        let of_node = CounterGuard::try_increment(&self.in_flight, all_max).ok_or(Overloaded::Node(all_max))?;
-        let of_client =
-            CounterGuard::try_increment(&self.client.in_flight, own_max).ok_or(Overloaded::Client(own_max))?;
-        Ok(InFlight([of_node, of_client]))
+        let node_slot = CounterGuard::try_increment(&self.in_flight, node_max).ok_or(Overloaded::Node(node_max))?;
+        let client_slot =
+            CounterGuard::try_increment(&self.client.in_flight, client_max).ok_or(Overloaded::Client(client_max))?;
+        Ok(InFlight([node_slot, client_slot]))
     }
 
     /// Admits a request like [`Self::try_admit`], and on failure counts a refused request of this `kind` in the

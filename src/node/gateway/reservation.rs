@@ -46,7 +46,7 @@ impl Gateway {
     }
 
     async fn reserve_if_empty(&self) -> Result<(), Error> {
-        let _turn = self.reservation_lock.lock().await;
+        let _guard = self.reservation_lock.lock().await;
         if self.router.is_reserved().await? {
             return Ok(());
         }

@@ -22,10 +22,10 @@ use crate::{
 /// Returns whether `page`, from a scan that overlaps the reserved range, may reveal something about that range.
 fn may_reveal_reserved(page: &ScanPage) -> bool {
     // A count has no rows, so without a `next` key it is unknown how far the counted keys reach.
-    let may_count_it = page.rows.is_empty() && page.count > 0 && page.next.is_none();
+    let may_count_reserved = page.rows.is_empty() && page.count > 0 && page.next.is_none();
     // Check both ends, because the highest key of a descending page is its first row.
     let outer_keys = [page.rows.first(), page.rows.last()].into_iter().flatten().map(|(key, _)| key);
-    may_count_it || outer_keys.chain(&page.next).any(|key| is_reserved_key(key))
+    may_count_reserved || outer_keys.chain(&page.next).any(|key| is_reserved_key(key))
 }
 
 impl Gateway {
@@ -58,11 +58,11 @@ impl Gateway {
         is_reserved_key(key) && (self.has_etcd_access || self.router.is_known_reserved())
     }
 
-    /// Returns whether `page` must be discarded because it may reveal the etcd layer's reserved range. `is_exposed` is
+    /// Returns whether `page` must be discarded because it may reveal the etcd layer's reserved range. `needs_check` is
     /// the result of [`Self::needs_reserved_check`] for the scan. The caller repeats the scan, which then stops before
     /// that range.
-    pub(super) async fn must_discard_page(&self, is_exposed: bool, page: &ScanPage) -> Result<bool, Error> {
-        if is_exposed && may_reveal_reserved(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
+    pub(super) async fn must_discard_page(&self, needs_check: bool, page: &ScanPage) -> Result<bool, Error> {
+        if needs_check && may_reveal_reserved(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
     }
 
     /// Runs a `request` that uses a key in the etcd layer's range. For an ordinary client, it fails if the range is
@@ -77,8 +77,8 @@ impl Gateway {
                 if may_write {
                     self.reserve_range().await?;
                     self.wait_for_keyspace_repair().await?;
-                    let words = "write rows of the etcd layer";
-                    self.audit_repeated(&words, words);
+                    let description = "write rows of the etcd layer";
+                    self.audit_repeated(&description, description);
                 } else {
                     // Read the reservation without the cache. Every tool starts with a read, and must find the
                     // reservation even after a recovery lost its row.
@@ -94,8 +94,8 @@ impl Gateway {
             // value. This read also keeps the reservation from hiding an acknowledged write; see `super::reservation`.
             match self.router.require_unreserved().await {
                 Ok(()) => result,
-                Err(failure) if may_write => Err(failure.may_have_happened()),
-                Err(failure) => Err(failure),
+                Err(error) if may_write => Err(error.may_have_happened()),
+                Err(error) => Err(error),
             }
         })
     }
@@ -103,17 +103,17 @@ impl Gateway {
     /// Removes the etcd layer's range from an export `page` if it is reserved, as if the key space ended before it.
     pub(super) async fn hide_reserved_in_export(&self, mut page: Exported) -> Result<Exported, Error> {
         let kept = page.rows.partition_point(|(key, _)| !is_reserved_key(key));
-        let goes_on_inside = page.next.as_ref().is_some_and(|(key, _)| is_reserved_key(key));
+        let continues_inside = page.next.as_ref().is_some_and(|(key, _)| is_reserved_key(key));
         let ends_inside = is_reserved_key(&page.end);
-        let has_reached = kept < page.rows.len() || goes_on_inside || ends_inside;
+        let has_reached = kept < page.rows.len() || continues_inside || ends_inside;
         if self.has_etcd_access || !has_reached || !self.router.is_reserved().await? {
             return Ok(page);
         }
         page.rows.truncate(kept);
         if let Some(ttls) = &mut page.ttls {
-            ttls.retain(|(place, _)| *place < kept);
+            ttls.retain(|(index, _)| *index < kept);
         }
-        if goes_on_inside {
+        if continues_inside {
             page.next = None;
         }
         if ends_inside {

@@ -60,11 +60,11 @@ impl Gateway {
             if self.needs_reserved_check(&ranges) && self.router.is_reserved().await? {
                 ranges = self.readable_ranges(range.clone())?;
             }
-            let is_exposed = self.needs_reserved_check(&ranges);
+            let needs_check = self.needs_reserved_check(&ranges);
             let subject = KeyAndSize(range.start.clone().into(), 0);
             let scan = self.read_ranges_atomically(ranges, ScanSelection::filtered_keys(filter)).boxed();
             let found = self.measure_with_key("scan", subject, ScanPage::bytes, scan).await?;
-            if !self.must_discard_page(is_exposed, &found).await? {
+            if !self.must_discard_page(needs_check, &found).await? {
                 return Ok(found.rows.into_iter().map(|(key, _)| key).collect());
             }
         }
@@ -78,9 +78,9 @@ impl Gateway {
     ) -> Result<ScanPage, Error> {
         loop {
             let ranges = self.readable_ranges(range.clone())?;
-            let is_exposed = self.needs_reserved_check(&ranges);
+            let needs_check = self.needs_reserved_check(&ranges);
             let page = self.scan_first_range(isolation, ranges, selection).await?;
-            if !self.must_discard_page(is_exposed, &page).await? {
+            if !self.must_discard_page(needs_check, &page).await? {
                 return Ok(page);
             }
         }

@@ -62,15 +62,15 @@ impl Gateway {
         if self.has_etcd_access && program.uses().any(|(key, _)| is_reserved_key(key)) {
             return Box::pin(self.transact_for_tool(program, id)).await;
         }
-        let run = self.transactions.prepare(program, id, CommitSizeLimit::Small, |program, uses| {
+        let txn = self.transactions.prepare(program, id, CommitSizeLimit::Small, |program, uses| {
             self.check_program(program, uses, keys_max)
         })?;
-        let subject = KeyAndSize(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
-        let may_write = || run.program().uses().any(|(_, key_use)| key_use.may_write);
+        let subject = KeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
+        let may_write = || txn.program().uses().any(|(_, key_use)| key_use.may_write);
         let send = || {
-            self.measure_with_key("txn", subject, |ran: &ProgramResult| encoded_bytes(ran), self.transactions.run(&run))
+            self.measure_with_key("txn", subject, |result: &ProgramResult| encoded_bytes(result), self.transactions.run(&txn))
         };
-        if run.keys().any(|key| is_reserved_key(key)) {
+        if txn.keys().any(|key| is_reserved_key(key)) {
             return self.guard_reserved_range(may_write(), send).await;
         }
         send().await
@@ -86,26 +86,26 @@ impl Gateway {
             Some(keyspaces) => keyspaces.fence_writers(program),
             None => program,
         };
-        let run = self.transactions.prepare(program, id, CommitSizeLimit::Small, |program, uses| {
+        let txn = self.transactions.prepare(program, id, CommitSizeLimit::Small, |program, uses| {
             self.check_program(program, uses, KEYS_MAX)
         })?;
-        let subject = KeyAndSize(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
-        let may_write = run.program().uses().any(|(_, key_use)| key_use.may_write);
+        let subject = KeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
+        let may_write = txn.program().uses().any(|(_, key_use)| key_use.may_write);
         let request = async {
             if may_use_reserve {
-                self.transactions.run_with_disk_reserve(&run).await
+                self.transactions.run_with_disk_reserve(&txn).await
             } else {
-                self.transactions.run(&run).await
+                self.transactions.run(&txn).await
             }
         };
-        let mut ran = self
+        let mut result = self
             .guard_reserved_range(may_write, || self.measure_with_key("txn", subject, encoded_bytes, request))
             .await?;
         // Drop the results of the steps that `fence_writers` added, which the tool does not expect.
-        if let Some(results) = ran.results.as_mut().filter(|_| ran.conditions_held) {
+        if let Some(results) = result.results.as_mut().filter(|_| result.conditions_held) {
             results.truncate(steps);
         }
-        Ok(ran)
+        Ok(result)
     }
 
     pub(super) fn check_program(
@@ -132,8 +132,8 @@ impl Gateway {
         let read = || {
             self.measure_with_key("txn", subject, encoded_bytes, self.transactions.read_atomically(&keys, wants_time))
         };
-        let seen = if has_reserved_key(&keys) { self.guard_reserved_range(false, read).await? } else { read().await? };
-        Ok(keys.into_iter().map(|(key, _)| key).zip(seen).collect())
+        let observed = if has_reserved_key(&keys) { self.guard_reserved_range(false, read).await? } else { read().await? };
+        Ok(keys.into_iter().map(|(key, _)| key).zip(observed).collect())
     }
 
     /// Locks and reads the keys in `uses`. Waits for keys that other transactions have locked.

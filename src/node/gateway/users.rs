@@ -56,7 +56,7 @@ impl Admin {
     /// Makes all nodes fetch the current users, and waits for them until `deadline`. Returns each node with whether it
     /// has them.
     async fn propagate_users(&self, deadline: Instant) -> Vec<NodeKnowledge> {
-        let left = || deadline.since(self.env.now());
+        let remaining = || deadline.since(self.env.now());
         self.access.users_stale.notify_one();
         let stamp = async {
             // Refresh the address book, which may lack a node that has just joined.
@@ -68,21 +68,21 @@ impl Admin {
                 self.env.sleep(POLICY_POLL_INTERVAL).await;
             }
         };
-        let stamp = within(&self.env, left(), stamp).await;
+        let stamp = within(&self.env, remaining(), stamp).await;
         // Deduplicate by address, because a node with a new data directory responds in place of its old store.
         let mut nodes = BTreeMap::new();
         for store in self.router.address_book().stores.values().filter(|store| !store.state.is_gone()) {
             nodes.insert(store.client_address.clone(), (store.id, store.name.clone()));
         }
-        let answers = nodes.into_iter().map(async |(address, (store, name))| {
+        let polls = nodes.into_iter().map(async |(address, (store, name))| {
             let knows = match stamp {
-                Some(stamp) => within(&self.env, left(), self.await_policy(store, &address, stamp)).await == Some(true),
+                Some(stamp) => within(&self.env, remaining(), self.await_policy(store, &address, stamp)).await == Some(true),
                 None => false,
             };
             probe!(Users, !knows, "a change of the users is answered before all nodes know it");
             NodeKnowledge { name, knows }
         });
-        join_all(answers).await
+        join_all(polls).await
     }
 
     /// Waits until the node at `address` has the version of the users and settings that `stamp` identifies. Returns

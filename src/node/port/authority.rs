@@ -71,14 +71,14 @@ impl AuthorityRewriter {
                     let more = HpackState::Integer { kind, value, shift: (shift + 7).min(56) };
                     if *byte >= 0x80 { more } else { after_integer(kind, value) }
                 }
-                HpackState::StringLiteral(mut text, left) => {
+                HpackState::StringLiteral(mut text, remaining) => {
                     if text.is_authority && text.is_name {
                         let name = AUTHORITY_NAMES[usize::from(text.is_huffman)];
-                        text.is_authority = name[name.len() - left as usize] == *byte;
+                        text.is_authority = name[name.len() - remaining as usize] == *byte;
                     } else if text.is_authority {
                         *byte = FILLER_BYTES[usize::from(text.is_huffman)];
                     }
-                    continue_literal(text, left - 1)
+                    continue_literal(text, remaining - 1)
                 }
             };
         }
@@ -103,11 +103,11 @@ fn after_integer(kind: Integer, value: u64) -> HpackState {
     }
 }
 
-fn continue_literal(text: StringLiteral, left: u64) -> HpackState {
-    match left {
+fn continue_literal(text: StringLiteral, remaining: u64) -> HpackState {
+    match remaining {
         0 if text.is_name => HpackState::String { is_name: false, is_authority: text.is_authority },
         0 => HpackState::Field,
-        _ => HpackState::StringLiteral(text, left),
+        _ => HpackState::StringLiteral(text, remaining),
     }
 }
 

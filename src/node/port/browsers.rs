@@ -82,7 +82,7 @@ impl BrowserGuard {
         !host.contains('.')
             || host.parse::<Ipv4Addr>().is_ok()
             || self.own_hosts.contains(host)
-            || PRIVATE_SUFFIXES.iter().any(|ending| host.ends_with(ending))
+            || PRIVATE_SUFFIXES.iter().any(|suffix| host.ends_with(suffix))
     }
 
     /// Returns whether clients need a token. A foreign page has none, so the `Host` check can be skipped. It must be,
@@ -124,9 +124,9 @@ fn host_name(header: &HeaderValue) -> String {
     host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase()
 }
 
-fn forbidden(why: &str) -> Response {
+fn forbidden(reason: &str) -> Response {
     let body =
-        format!(r#"{{"key":"","error":{},"code":{}}}"#, serde_json::json!(why), serde_json::json!(ErrorCode::Denied));
+        format!(r#"{{"key":"","error":{},"code":{}}}"#, serde_json::json!(reason), serde_json::json!(ErrorCode::Denied));
     let response = Response::builder().status(StatusCode::FORBIDDEN).header(header::CONTENT_TYPE, "application/json");
     response.body(Body::from(body)).expect("the status and the header are valid")
 }

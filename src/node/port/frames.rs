@@ -53,14 +53,14 @@ impl FrameTracker {
         let mut has_ended = false;
         while !bytes.is_empty() {
             let wanted = if self.remaining > 0 { self.remaining } else { FRAME_HEADER_BYTES - self.header_received };
-            let (taken, rest) = bytes.split_at_mut(wanted.min(bytes.len()));
+            let (chunk, rest) = bytes.split_at_mut(wanted.min(bytes.len()));
             bytes = rest;
             if self.remaining > 0 {
-                self.consume_payload(taken);
-                self.remaining -= taken.len();
+                self.consume_payload(chunk);
+                self.remaining -= chunk.len();
             } else {
-                self.header[self.header_received..][..taken.len()].copy_from_slice(taken);
-                self.header_received += taken.len();
+                self.header[self.header_received..][..chunk.len()].copy_from_slice(chunk);
+                self.header_received += chunk.len();
             }
             if self.header_received == FRAME_HEADER_BYTES {
                 let [high, middle, low, kind, flags, ..] = self.header;
@@ -85,7 +85,7 @@ impl FrameTracker {
             self.padding = if has(PADDED) { part[0].into() } else { 0 };
         }
         let block = usize::from(has(PADDED)) + 5 * usize::from(has(PRIORITY))..length.saturating_sub(self.padding);
-        let [start, end] = [block.start, block.end].map(|place| place.saturating_sub(offset).min(part.len()));
+        let [start, end] = [block.start, block.end].map(|position| position.saturating_sub(offset).min(part.len()));
         self.authority.overwrite(&mut part[start..end.max(start)]);
     }
 }

@@ -64,21 +64,21 @@ impl RequestProgress {
         self.connection_waker.wake();
     }
 
-    /// Records that the protocol is waiting for input. `has_part` is whether it has already buffered part of the next
+    /// Records that the protocol is waiting for input. `has_partial_request` is whether it has already buffered part of the next
     /// request, in which case the stall timeout applies.
-    pub fn await_request(&self, has_part: bool) {
-        if self.is_in_request() || !has_part {
+    pub fn await_request(&self, has_partial_request: bool) {
+        if self.is_in_request() || !has_partial_request {
             self.end_request();
         }
-        self.bytes.store(self.bytes().max(has_part.into()), Relaxed);
+        self.bytes.store(self.bytes().max(has_partial_request.into()), Relaxed);
     }
 
     pub(super) fn set_streaming(&self, is_streaming: bool) {
         self.is_streaming.store(is_streaming, Relaxed);
     }
 
-    pub(super) fn set_cancel_on_close(&self, needs_listener: bool) {
-        self.cancel_on_close.store(needs_listener, Relaxed);
+    pub(super) fn set_cancel_on_close(&self, cancel_on_close: bool) {
+        self.cancel_on_close.store(cancel_on_close, Relaxed);
     }
 
     pub(super) fn is_in_request(&self) -> bool {

@@ -88,7 +88,7 @@ impl Handler for ErasedHandler {
 /// health probes.
 impl DynHandler for Router {
     fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
-        TowerToHyperService::new(Router::clone(&self)).call(request).map(|Ok(answer)| answer).boxed()
+        TowerToHyperService::new(Router::clone(&self)).call(request).map(|Ok(response)| response).boxed()
     }
 
     fn refuse_unless_probe(&self, _: &Request, _: Error) -> Option<Response> {

@@ -100,9 +100,9 @@ struct Http1Connection<'a, H> {
 
 impl Http1Server {
     /// Creates a server, and a receiver that closes once the server is dropped and every [`Takeover`] has finished.
-    pub fn new(port_type: PortType, owner: &PortContext) -> (Arc<Http1Server>, mpsc::Receiver<Infallible>) {
-        let limits = owner.limits.clone();
-        let status = owner.status.clone();
+    pub fn new(port_type: PortType, context: &PortContext) -> (Arc<Http1Server>, mpsc::Receiver<Infallible>) {
+        let limits = context.limits.clone();
+        let status = context.status.clone();
         let keep_alive = port_type.closes_idle_connections().then(|| keep_alive(&limits));
         let (streaming, streams) = mpsc::channel(1);
         (
@@ -111,7 +111,7 @@ impl Http1Server {
                 limits,
                 port_type,
                 status,
-                browsers: owner.browsers.clone(),
+                browsers: context.browsers.clone(),
                 keep_alive,
                 streaming,
             }),
@@ -142,7 +142,7 @@ impl Http1Server {
             self.keep_alive.is_some().then_some(limits.header_timeout)
         };
         let mut metered = MeteredStream::new(stream, self.buffers.clone(), &progress, H::prefers_close);
-        let ended = {
+        let result = {
             let service = service_fn(|request| exchange.respond(request).map(Ok::<_, Infallible>));
             let served = http1::Builder::new()
                 .timer(EnvTimer(env.clone()))
@@ -163,7 +163,7 @@ impl Http1Server {
             };
             tokio::select! {
                 biased;
-                ended = until_set(&exchange.takeover, served.as_mut()) => ended,
+                result = until_set(&exchange.takeover, served.as_mut()) => result,
                 () = stopped => {
                     served.as_mut().graceful_shutdown();
                     until_set(&exchange.takeover, served).await
@@ -175,7 +175,7 @@ impl Http1Server {
                 () = handler.close_requested() => return,
             }
         };
-        if let Err(error) = &ended {
+        if let Err(error) = &result {
             log::debug!(%error, "an HTTP connection ended early");
         }
         let must_refuse_head = metered.is_out_of_memory && !metered.prefers_close;
@@ -189,7 +189,7 @@ impl Http1Server {
         if must_refuse_head {
             within(env, limits.request_deadline, stream.write_all(no_memory_response().as_bytes())).await;
         }
-        if must_refuse_head || progress.is_in_request() || ended.is_err_and(|error| error.is_parse()) {
+        if must_refuse_head || progress.is_in_request() || result.is_err_and(|error| error.is_parse()) {
             Box::pin(connection.close()).await;
         }
     }
@@ -200,14 +200,14 @@ impl<H: Handler> Http1Connection<'_, H> {
         self.progress.begin_request();
         let (head, body) = request.into_parts();
         let is_read = matches!(head.method, Method::GET | Method::HEAD);
-        let knows_chunks = head.version != Version::HTTP_10;
-        let wish = head.headers.get(header::CONNECTION);
-        let wants_keep_alive = wish.is_some_and(|wish| wish.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
+        let supports_chunked = head.version != Version::HTTP_10;
+        let connection_header = head.headers.get(header::CONNECTION);
+        let wants_keep_alive = connection_header.is_some_and(|connection_header| connection_header.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
         // Reading the body would send `100 Continue`, which makes such a client transmit it.
         let expects_continue = head.headers.contains_key(header::EXPECT);
-        let lent = (!body.is_end_stream()).then(|| SharedRequestBody::new(body));
+        let shared_body = (!body.is_end_stream()).then(|| SharedRequestBody::new(body));
         let mut refusal = self.server.browsers.reject_if_foreign(self.env, self.server.port_type, self.client, &head);
-        let request = Request::from_parts(head, lent.clone().map_or_else(Body::empty, Body::new));
+        let request = Request::from_parts(head, shared_body.clone().map_or_else(Body::empty, Body::new));
         if refusal.is_none() && self.is_spare {
             refusal = self.handler.refuse_unless_probe(&request, too_many_connections());
         }
@@ -220,7 +220,7 @@ impl<H: Handler> Http1Connection<'_, H> {
             None => self.handler.handle(request).await,
         };
         self.progress.set_cancel_on_close(false);
-        let may_stay = match lent.filter(|body| !body.is_end_stream()) {
+        let can_keep_alive = match shared_body.filter(|body| !body.is_end_stream()) {
             // The handler still holds the body: this is a bidirectional stream, which keeps reading after it has
             // responded.
             Some(rest) if rest.is_held_by_handler() => {
@@ -236,7 +236,7 @@ impl<H: Handler> Http1Connection<'_, H> {
         self.progress.set_streaming(response.body().size_hint().exact().is_none());
         // Also announce the close during a shutdown. Otherwise a client's pool would reuse the connection until it
         // breaks in the middle of a write.
-        if !may_stay || self.is_spare || self.server.status.is_stopping() {
+        if !can_keep_alive || self.is_spare || self.server.status.is_stopping() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if wants_keep_alive
@@ -255,7 +255,7 @@ impl<H: Handler> Http1Connection<'_, H> {
         }
         forbid_embedding(response.headers_mut());
         if let Some(takeover) = response.extensions_mut().remove() {
-            self.takeover.get_or_init(|| (takeover, encode_response_head(&response, knows_chunks), knows_chunks));
+            self.takeover.get_or_init(|| (takeover, encode_response_head(&response, supports_chunked), supports_chunked));
             return pending().await;
         }
         response

@@ -64,13 +64,13 @@ impl ConnectionLimiter {
                 && counts.per_client.values().all(|count| (1..=self.per_client_max).contains(count)),
             "a port has more connections than places, or lists an address without any"
         );
-        let of_client = counts.per_client.get(from).copied().unwrap_or_default();
-        if counts.total < self.total_max && of_client < self.per_client_max {
+        let client_count = counts.per_client.get(from).copied().unwrap_or_default();
+        if counts.total < self.total_max && client_count < self.per_client_max {
             counts.total += 1;
-            counts.per_client.insert(from.to_owned(), of_client + 1);
+            counts.per_client.insert(from.to_owned(), client_count + 1);
             return Some((ConnectionPermit(open.clone(), Some(from.to_owned())), None));
         }
-        log::warn!(from, of_client, all = counts.total, "too many connections; this one gets no data");
+        log::warn!(from, client_count, all = counts.total, "too many connections; this one gets no data");
         // Evict the oldest spare connection. Otherwise connection pools that connect before they have a request would
         // hold all spare slots.
         if counts.evictions.len() >= spare_max / 2 {
@@ -95,10 +95,10 @@ impl Drop for ConnectionPermit {
             return;
         };
         open.total -= 1;
-        if let Entry::Occupied(mut of_client) = open.per_client.entry(from) {
-            *of_client.get_mut() -= 1;
-            if *of_client.get() == 0 {
-                of_client.remove();
+        if let Entry::Occupied(mut client_count) = open.per_client.entry(from) {
+            *client_count.get_mut() -= 1;
+            if *client_count.get() == 0 {
+                client_count.remove();
             }
         }
     }

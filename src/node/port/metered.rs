@@ -84,9 +84,9 @@ impl<'a, S> MeteredStream<'a, S> {
         let bytes = self.progress.bytes();
         if !self.progress.is_in_request() && bytes > self.reserved_header_bytes {
             let more = (bytes - self.reserved_header_bytes).next_multiple_of(SHORT_READ_BYTES);
-            let taken =
+            let reservation =
                 self.buffers.header_bytes.try_reserve_capped(more).inspect_err(|_| self.is_out_of_memory = true);
-            self.header_reservations.push(taken.map_err(io::Error::other)?);
+            self.header_reservations.push(reservation.map_err(io::Error::other)?);
             self.reserved_header_bytes += more;
         }
         Ok(())

@@ -90,14 +90,14 @@ impl Port {
 
     /// Spawns `serve` for each accepted connection until the node stops, and then waits up to [`SHUTDOWN_GRACE`] for
     /// the connections to finish.
-    pub async fn serve<F>(self, owner: &PortContext, serve: impl Fn(Connection) -> F)
+    pub async fn serve<F>(self, context: &PortContext, serve: impl Fn(Connection) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let Port { env, port_type, address, mut listener } = self;
-        let PortContext { limits, status, metrics, stop, .. } = owner;
-        let all_max = port_type.fixed_connection_limit().unwrap_or(limits.connections_max);
-        let places = ConnectionLimiter::new(all_max, limits.connections_per_client_max, port_type.spare_connections());
+        let PortContext { limits, status, metrics, stop, .. } = context;
+        let total_max = port_type.fixed_connection_limit().unwrap_or(limits.connections_max);
+        let limiter = ConnectionLimiter::new(total_max, limits.connections_per_client_max, port_type.spare_connections());
         loop {
             let closing = SignalSender::new();
             let accepting = async {
@@ -106,11 +106,11 @@ impl Port {
                         env.sleep(ACCEPT_RETRY_DELAY).await;
                         continue;
                     };
-                    let Some((counted, evicted)) = places.admit(&from) else { continue };
+                    let Some((permit, evicted)) = limiter.admit(&from) else { continue };
                     let served = serve(Connection::new(env.clone(), stream, from, limits, closing.signal(), evicted));
                     env.spawn("connection", async move {
                         served.await;
-                        drop(counted);
+                        drop(permit);
                     });
                 }
             };
@@ -136,7 +136,7 @@ impl Port {
             log::info!("the Redis port is open again");
         }
         let drained = async {
-            while !places.is_idle() {
+            while !limiter.is_idle() {
                 env.sleep(DRAIN_POLL_INTERVAL).await;
             }
         };

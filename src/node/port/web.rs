@@ -22,10 +22,10 @@ const HTTP2_PREFACE_PREFIX: [u8; 4] = *b"PRI ";
 
 impl Port {
     /// Serves HTTP/1 until the node stops. `handler` creates the handler for each connection.
-    pub async fn serve_http<H: Handler>(self, owner: &PortContext, handler: impl Fn(ConnectionPeer<'_>) -> H) {
+    pub async fn serve_http<H: Handler>(self, context: &PortContext, handler: impl Fn(ConnectionPeer<'_>) -> H) {
         let env = self.env.clone();
-        let (server, mut streams) = Http1Server::new(self.port_type, owner);
-        self.serve(owner, |connection| {
+        let (server, mut streams) = Http1Server::new(self.port_type, context);
+        self.serve(context, |connection| {
             let handler = handler(ConnectionPeer { address: &connection.client, common_name: None });
             server.clone().serve(connection, handler)
         })
@@ -36,19 +36,19 @@ impl Port {
 
     /// Serves HTTP/1 with the same `routes` for all connections. The routes must be cheap, because they are also served
     /// beyond the connection limits.
-    pub async fn serve_routes(self, owner: &PortContext, routes: Arc<dyn DynHandler>) {
-        self.serve_http(owner, |_| ErasedHandler(routes.clone())).await;
+    pub async fn serve_routes(self, context: &PortContext, routes: Arc<dyn DynHandler>) {
+        self.serve_http(context, |_| ErasedHandler(routes.clone())).await;
     }
 
     /// Serves HTTP/2 to clients that send its preface, and HTTP/1 to all others, until the node stops.
     pub async fn serve_grpc(
         self,
-        owner: &PortContext,
+        context: &PortContext,
         handler: impl Fn(ConnectionPeer<'_>) -> Arc<dyn DynHandler> + Send + Sync + 'static,
     ) {
-        let (server, _) = Http1Server::new(self.port_type, owner);
+        let (server, _) = Http1Server::new(self.port_type, context);
         let handler = Arc::new(handler);
-        self.serve(owner, |connection| serve_http1_or_http2(server.clone(), connection, handler.clone())).await;
+        self.serve(context, |connection| serve_http1_or_http2(server.clone(), connection, handler.clone())).await;
     }
 }
 
@@ -91,12 +91,12 @@ pub async fn serve_tool(
     stop: Signal,
 ) -> io::Result<impl Future<Output = ()> + Send + use<>> {
     let port = Port::open(env, PortType::Tool, address).await?;
-    let owner = PortContext {
+    let context = PortContext {
         limits: config.limits.clone(),
         status: Arc::default(),
         metrics: Arc::default(),
         browsers: BrowserGuard::new(config, None),
         stop,
     };
-    Ok(async move { port.serve_routes(&owner, routes).await })
+    Ok(async move { port.serve_routes(&context, routes).await })
 }

@@ -82,7 +82,7 @@ impl Drop for AdmissionPermit {
 impl AdmissionControl {
     pub fn new() -> AdmissionControl {
         let admission = AdmissionControl::default();
-        gauge("lanes with costly requests", &admission.0, |lanes| lock(lanes).len());
+        gauge("lanes with costly requests", &admission.0, |queues| lock(queues).len());
         admission
     }
 
@@ -90,39 +90,39 @@ impl AdmissionControl {
     /// room.
     fn enqueue(
         &self,
-        lane: AdmissionLane,
+        queue_key: AdmissionLane,
         origin: RequestOrigin,
         cost: u64,
         budget: u64,
     ) -> oneshot::Receiver<AdmissionPermit> {
         let (sender, receiver) = oneshot::channel();
         {
-            let mut lanes = lock(&self.0);
-            let queue = lanes.entry(lane).or_default();
-            let end = queue.finish_tags.entry(origin).or_default();
-            let start = queue.virtual_time.max(*end);
-            (*end, queue.arrivals, queue.budget) = (start + cost, queue.arrivals + 1, budget);
+            let mut queues = lock(&self.0);
+            let queue = queues.entry(queue_key).or_default();
+            let finish_tag = queue.finish_tags.entry(origin).or_default();
+            let start = queue.virtual_time.max(*finish_tag);
+            (*finish_tag, queue.arrivals, queue.budget) = (start + cost, queue.arrivals + 1, budget);
             queue.waiting.insert((start, queue.arrivals), (cost, sender));
         }
-        self.release(lane, 0);
+        self.release(queue_key, 0);
         receiver
     }
 
     /// Returns `cost` bytes to the lane's budget, and admits the waiting requests that fit.
-    fn release(&self, lane: AdmissionLane, cost: u64) {
+    fn release(&self, queue_key: AdmissionLane, cost: u64) {
         let mut admitted = Vec::new();
         {
-            let mut lanes = lock(&self.0);
-            let Some(queue) = lanes.get_mut(&lane) else { return };
+            let mut queues = lock(&self.0);
+            let Some(queue) = queues.get_mut(&queue_key) else { return };
             queue.in_flight_bytes -= cost;
             while let Some(next) = queue.waiting.first_entry() {
                 let cost = next.get().0;
-                let is_gone = next.get().1.is_closed();
-                if !is_gone && queue.in_flight_bytes > 0 && queue.in_flight_bytes + cost > queue.budget {
+                let is_cancelled = next.get().1.is_closed();
+                if !is_cancelled && queue.in_flight_bytes > 0 && queue.in_flight_bytes + cost > queue.budget {
                     break;
                 }
                 let ((start, _), (_, sender)) = next.remove_entry();
-                if !is_gone {
+                if !is_cancelled {
                     (queue.in_flight_bytes, queue.virtual_time) = (queue.in_flight_bytes + cost, start);
                     admitted.push((sender, cost));
                 }
@@ -137,15 +137,15 @@ impl AdmissionControl {
             // Drop the finish tags that `virtual_time` has passed. Such an origin's next request starts at
             // `virtual_time`, exactly like that of a new origin.
             if queue.finish_tags.len() > 2 * queue.waiting.len() {
-                queue.finish_tags.retain(|_, end| *end > queue.virtual_time);
+                queue.finish_tags.retain(|_, finish_tag| *finish_tag > queue.virtual_time);
             }
             if queue.in_flight_bytes == 0 {
-                lanes.remove(&lane);
+                queues.remove(&queue_key);
             }
         }
         // Send outside the lock: a permit whose receiver is gone is dropped here, and its release takes the lock.
         for (sender, cost) in admitted {
-            drop(sender.send(AdmissionPermit { admission: self.clone(), lane, cost }));
+            drop(sender.send(AdmissionPermit { admission: self.clone(), lane: queue_key, cost }));
         }
     }
 }
@@ -170,26 +170,26 @@ pub(super) fn cost(op: &Op) -> Option<u64> {
 }
 
 impl Router {
-    /// Waits until a request of `cost` bytes is admitted to `lane`. `left` is the time until the request's deadline.
+    /// Waits until a request of `cost` bytes is admitted to `queue_key`. `remaining` is the time until the request's deadline.
     /// Returns an overload message if the wait times out.
     pub(super) async fn admit(
         &self,
-        lane: AdmissionLane,
+        queue_key: AdmissionLane,
         origin: RequestOrigin,
         cost: u64,
-        left: Duration,
+        remaining: Duration,
     ) -> Result<AdmissionPermit, String> {
-        let steps = self.round_trip(lane.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_STEP) as u64;
+        let steps = self.round_trip(queue_key.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_STEP) as u64;
         let budget = IN_FLIGHT_BYTES_MAX.get() * (1 + steps);
         planted!(AdmitAll, let budget = u64::MAX);
-        let mut permit = self.admission.enqueue(lane, origin, cost, budget);
+        let mut permit = self.admission.enqueue(queue_key, origin, cost, budget);
         if let Ok(permit) = permit.try_recv() {
             return Ok(permit);
         }
         probe!(Overload, "a costly request waits for its turn");
-        let kinds = if lane.1 { "scans" } else { "long writes" };
-        let refusal = || format!("overloaded: too many {kinds} wait for {}", lane.0);
-        within(&self.env, ADMISSION_WAIT_MAX.min(left / 2), permit).await.and_then(Result::ok).ok_or_else(refusal)
+        let kinds = if queue_key.1 { "scans" } else { "long writes" };
+        let refusal = || format!("overloaded: too many {kinds} wait for {}", queue_key.0);
+        within(&self.env, ADMISSION_WAIT_MAX.min(remaining / 2), permit).await.and_then(Result::ok).ok_or_else(refusal)
     }
 }
 
@@ -200,21 +200,21 @@ mod tests {
     #[test]
     fn a_light_caller_overtakes_the_backlog_of_a_heavy_one() {
         let admission = AdmissionControl::default();
-        let lane = (StoreId(1), true);
-        let enter = |origin| admission.enqueue(lane, RequestOrigin(origin), 10, 10);
-        let mut greedy: Vec<_> = (0..50).map(|_| enter(1)).collect();
-        let mut modest = enter(2);
-        let first = greedy[0].try_recv().unwrap();
-        assert!(modest.try_recv().is_err() && greedy[1].try_recv().is_err());
+        let queue_key = (StoreId(1), true);
+        let enter = |origin| admission.enqueue(queue_key, RequestOrigin(origin), 10, 10);
+        let mut heavy: Vec<_> = (0..50).map(|_| enter(1)).collect();
+        let mut light = enter(2);
+        let first = heavy[0].try_recv().unwrap();
+        assert!(light.try_recv().is_err() && heavy[1].try_recv().is_err());
         assert!(
             admission.enqueue((StoreId(2), true), RequestOrigin(1), 99, 10).try_recv().is_ok(),
             "another store has room"
         );
         drop(first);
-        let second = modest.try_recv().unwrap();
-        drop(greedy.drain(..49));
+        let second = light.try_recv().unwrap();
+        drop(heavy.drain(..49));
         drop(second);
-        drop(greedy[0].try_recv().unwrap());
+        drop(heavy[0].try_recv().unwrap());
         assert!(lock(&admission.0).is_empty());
     }
 }

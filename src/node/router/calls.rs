@@ -15,7 +15,7 @@ use crate::error::Error;
 impl Router {
     /// Returns the value of `key`, or `None` if the key does not exist.
     pub fn get(&self, key: Bytes) -> impl Future<Output = Result<Option<Bytes>, Error>> {
-        self.send(Op::get(key)).map(|answer| Ok(expect_found(answer?)?.map(|found| found.value)))
+        self.send(Op::get(key)).map(|response| Ok(expect_found(response?)?.map(|found| found.value)))
     }
 
     /// Sends a transaction operation to its shard, retrying until `deadline`. Returns the reply together with a record
@@ -38,7 +38,7 @@ impl Router {
     ) -> impl Future<Output = Result<(TxnReply, Attempts), Error>> {
         self.send_within(Op::Txn(op.into()), RequestOrigin::default(), Some(deadline), retry_time).map(|result| {
             match result? {
-                (OpResult::Txn(answer), attempts) => Ok((answer, attempts)),
+                (OpResult::Txn(response), attempts) => Ok((response, attempts)),
                 _ => Err(Error::unexpected_reply("a transaction").may_have_happened()),
             }
         })
@@ -51,17 +51,17 @@ impl Router {
 }
 
 /// Extracts the result of a read, and fails on any other type of response.
-pub fn expect_found(answer: OpResult) -> Result<Option<Found>, Error> {
-    if let OpResult::Found(found, _) = answer { Ok(found) } else { Err(Error::unexpected_reply("a read")) }
+pub fn expect_found(response: OpResult) -> Result<Option<Found>, Error> {
+    if let OpResult::Found(found, _) = response { Ok(found) } else { Err(Error::unexpected_reply("a read")) }
 }
 
 /// Extracts the result of a write. Any other type of response is an error with an unknown outcome.
-pub fn expect_written(answer: OpResult) -> Result<Written, Error> {
-    let OpResult::Written(written) = answer else { return Err(Error::unexpected_reply("a write").may_have_happened()) };
+pub fn expect_written(response: OpResult) -> Result<Written, Error> {
+    let OpResult::Written(written) = response else { return Err(Error::unexpected_reply("a write").may_have_happened()) };
     Ok(written)
 }
 
 /// Extracts the page of an export, and fails on any other type of response.
-pub fn expect_exported(answer: OpResult) -> Result<Exported, Error> {
-    if let OpResult::Exported(page) = answer { Ok(page) } else { Err(Error::unexpected_reply("an export")) }
+pub fn expect_exported(response: OpResult) -> Result<Exported, Error> {
+    if let OpResult::Exported(page) = response { Ok(page) } else { Err(Error::unexpected_reply("an export")) }
 }

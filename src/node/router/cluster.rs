@@ -118,12 +118,12 @@ impl Router {
     fn try_start_refresh(&self) -> bool {
         let now = self.env.now();
         let mut state = lock(&self.state);
-        let may = !state.is_refreshing
+        let may_start = !state.is_refreshing
             && state.last_refresh_at.is_none_or(|before| now.since(before) >= REFRESH_INTERVAL_MIN);
-        if may {
+        if may_start {
             (state.last_refresh_at, state.is_refreshing) = (Some(now), true);
         }
-        may
+        may_start
     }
 
     async fn fetch_cluster_status(&self) -> Option<ClusterStatus> {
@@ -176,16 +176,16 @@ impl Router {
         (state.store, state.cluster) = (store, cluster);
     }
 
-    /// Applies the local store's report of `changed` and removed (`gone`) replicas. `quarantined`, if present, replaces
+    /// Applies the local store's report of `changed` and removed (`removed`) replicas. `quarantined`, if present, replaces
     /// the list of quarantined ones.
     pub fn update_local_replicas(
         &self,
         changed: Vec<ShardRoute>,
-        gone: &[ShardId],
+        removed: &[ShardId],
         quarantined: Option<BTreeMap<ShardId, String>>,
     ) {
         let mut state = lock(&self.state);
-        for shard in gone.iter() {
+        for shard in removed.iter() {
             state.local_routes.remove(shard);
             state.confirmations.forget(*shard);
         }
@@ -285,10 +285,10 @@ impl Router {
     /// Returns the routes of this node's replicas as its store reports them, and all known quarantined replicas.
     pub async fn local_replicas(&self) -> (Vec<ShardRoute>, BTreeSet<ReplicaId>) {
         let state = lock(&self.state);
-        let elsewhere =
+        let quarantined =
             state.cache.all().into_iter().filter(|route| state.local_quarantined.contains_key(&route.shard.id));
-        let here = elsewhere.filter(|route| route.shard.peer_on(state.store).is_some());
-        (state.local_routes.values().cloned().chain(here).collect(), state.known_quarantined())
+        let local_quarantined = quarantined.filter(|route| route.shard.peer_on(state.store).is_some());
+        (state.local_routes.values().cloned().chain(local_quarantined).collect(), state.known_quarantined())
     }
 
     /// Returns whether this node leads any shard that has another voter to transfer leadership to.

@@ -70,17 +70,17 @@ impl Router {
         }
     }
 
-    /// Sends a get or a scan to the local replica as a local read if that replica satisfies `recency`, and as a
+    /// Sends a get or a scan to the local replica as a local read if that replica satisfies `freshness`, and as a
     /// linearizable read otherwise.
     pub async fn send_recent(
         &self,
         origin: RequestOrigin,
         op: Op,
-        recency: Freshness,
+        freshness: Freshness,
     ) -> Result<StaleRead<OpResult>, Error> {
-        if let Some((route, peer, address, as_of)) = self.recent_replica(&op, recency) {
-            let mut tries = RetryState { is_local: true, ..RetryState::new(origin, self.env.now()) };
-            match self.try_peer(&op, &route, peer, &address, &mut tries, self.deadline).await {
+        if let Some((route, peer, address, as_of)) = self.recent_replica(&op, freshness) {
+            let mut retry_state = RetryState { is_local: true, ..RetryState::new(origin, self.env.now()) };
+            match self.try_peer(&op, &route, peer, &address, &mut retry_state, self.deadline).await {
                 AttemptOutcome::Done(rows) => return Ok(StaleRead { rows, as_of: Some(as_of) }),
                 AttemptOutcome::Hedged(outcome) => return outcome.map(|rows| StaleRead { rows, as_of: None }),
                 AttemptOutcome::Failed(error) => return Err(error),
@@ -90,23 +90,23 @@ impl Router {
         Ok(StaleRead { rows: Box::pin(self.send_with_origin(origin, op)).await?, as_of: None })
     }
 
-    /// Returns this node's voter for `op` if its last linearizable read is recent enough for `recency`, with its route,
+    /// Returns this node's voter for `op` if its last linearizable read is recent enough for `freshness`, with its route,
     /// its address and the start time of that read. Starts another such read in the background when one is due.
-    fn recent_replica(&self, op: &Op, recency: Freshness) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
+    fn recent_replica(&self, op: &Op, freshness: Freshness) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);
         let route = state.cache.find_before_arc(op.key())?.clone();
-        let as_of = state.confirmations.confirmed_at(&route).filter(|began| *began > recency.required)?;
+        let as_of = state.confirmations.confirmed_at(&route).filter(|began| *began > freshness.required)?;
         let peer = self
             .local_voter_for_read(&state, &route, op, now)
             .filter(|own| state.slow_store(now) != Some(own.store))?;
         let refreshed = &mut state.confirmations.0.get_mut(&route.shard.id)?.refreshed_at;
-        let is_due = *refreshed <= recency.preferred && *refreshed < now;
-        if is_due {
+        let needs_refresh = *refreshed <= freshness.preferred && *refreshed < now;
+        if needs_refresh {
             *refreshed = now;
         }
         drop(state);
-        if is_due {
+        if needs_refresh {
             let router = self.clone();
             let read = Op::Scan {
                 range: KeyRange::of_key(op.key()),

@@ -90,11 +90,11 @@ pub(crate) async fn fetch_bootstrap_status(
 
 async fn get(env: &Platform, url: &str, path: &str, timeout: Duration) -> Result<Answer, String> {
     let address = host_port(url).map_err(|error| error.to_string())?;
-    let asking = async {
+    let request = async {
         let mut connection = Connection::open(env, &address).await?;
         connection.request("GET", path, &[]).await
     };
-    within(env, timeout, asking).await.ok_or("no answer in time")?.map_err(|error| error.to_string())
+    within(env, timeout, request).await.ok_or("no answer in time")?.map_err(|error| error.to_string())
 }
 
 fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, String> {

@@ -66,13 +66,13 @@ impl RouterState {
         route: &ShardRoute,
         usual: Option<Peer>,
         op: &Op,
-        tries: &RetryState,
+        retry_state: &RetryState,
         now: Instant,
     ) -> Option<Peer> {
-        let late = tries.hedged_store.or(self.slow_store(now))?;
+        let late = retry_state.hedged_store.or(self.slow_store(now))?;
         let is_other = |peer: &Peer| peer.store != late;
         // Followers refuse some reads, such as that of a locked key, so the slow store still gets every third attempt.
-        if usual.as_ref().is_some_and(is_other) || !op.allows_follower_read() || tries.retry_count % 3 == 2 {
+        if usual.as_ref().is_some_and(is_other) || !op.allows_follower_read() || retry_state.retry_count % 3 == 2 {
             return None;
         }
         let others = Vec::from_iter(route.shard.voters().copied().filter(is_other));
@@ -90,7 +90,7 @@ impl Router {
     ) -> BoxFuture<'a, Option<AttemptOutcome>> {
         Box::pin(async move {
             let LateAttempt { op, route, store, address, retry_state, hedge_at, deadline } = late;
-            let by_time = async {
+            let timeout_or_hedge = async {
                 self.env.sleep(hedge_at.since(self.env.now())).await;
                 // Release the admission permit. This attempt may be blocked on a lock or a dead store, which must not
                 // hold up the queue.
@@ -102,7 +102,7 @@ impl Router {
                 probe!(Routing, "a read is tried again beside a try that is late");
                 // Keep the cached leader if it still responds to pings. Other requests must not lose the route to a
                 // leader that is only slow.
-                let why = if self.has_responded_since(store, retry_state.last_attempt_at + LEADER_SEARCH_DELAY) {
+                let error = if self.has_responded_since(store, retry_state.last_attempt_at + LEADER_SEARCH_DELAY) {
                     unavailable(format!("{store} answers late"))
                 } else {
                     self.relay.begin_search(address);
@@ -110,20 +110,20 @@ impl Router {
                 };
                 // A shard with a single replica needs a route refresh: no other replica can redirect, so hedged
                 // attempts would wait for the same store.
-                let is_lone = route.shard.peers.len() == 1;
-                planted!(KeepLoneRoute, let is_lone = false);
-                if is_lone {
+                let has_one_replica = route.shard.peers.len() == 1;
+                planted!(KeepLoneRoute, let has_one_replica = false);
+                if has_one_replica {
                     self.refresh_routes();
                 }
-                let mut beside =
-                    RetryState { hedged_store: retry_state.hedged_store.or(Some(store)), ..retry_state.hedged(why) };
-                let outcome = self.retry_loop(op, deadline, Duration::MAX, &mut beside).await;
-                if outcome.is_ok() && beside.store != store {
+                let mut hedged =
+                    RetryState { hedged_store: retry_state.hedged_store.or(Some(store)), ..retry_state.hedged(error) };
+                let outcome = self.retry_loop(op, deadline, Duration::MAX, &mut hedged).await;
+                if outcome.is_ok() && hedged.store != store {
                     lock(&self.state).slow_read_store = Some((store, self.env.now() + SLOW_STORE_AVOID_TIME));
                 }
                 Some(AttemptOutcome::Hedged(outcome))
             };
-            let by_successor = async {
+            let new_leader = async {
                 // Keep waiting while the old leader is responsive: it will still respond, and only it knows the outcome
                 // of a write without an id.
                 while !successor::new_leader_knows_outcome(op) && !self.is_unresponsive(store) {
@@ -136,8 +136,8 @@ impl Router {
                     "a request leaves a silent leader that was replaced"
                 );
             };
-            match select(pin!(by_time), pin!(by_successor)).await {
-                Either::Left((beside, _)) => beside,
+            match select(pin!(timeout_or_hedge), pin!(new_leader)).await {
+                Either::Left((hedged, _)) => hedged,
                 // Only the store that holds an export's point-in-time view can serve its later pages, so the caller
                 // must restart the export of this shard.
                 Either::Right(_) if op.view_holder().is_some() => {

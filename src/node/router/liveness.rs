@@ -84,27 +84,27 @@ impl RouterState {
 }
 
 impl Router {
-    /// Pings `store` at `address` before `op` is sent, and returns how much of `left` remains. Returns `None` if the
+    /// Pings `store` at `address` before `op` is sent, and returns how much of `remaining` remains. Returns `None` if the
     /// store is stalled, or if the ping times out or another store becomes leader first.
-    pub(super) async fn ping(&self, op: &Op, store: StoreId, address: &str, left: Duration) -> Option<Duration> {
+    pub(super) async fn ping(&self, op: &Op, store: StoreId, address: &str, remaining: Duration) -> Option<Duration> {
         if self.rpc.is_own(address) {
-            return (!self.is_stalled(self.env.now())).then_some(left);
+            return (!self.is_stalled(self.env.now())).then_some(remaining);
         }
-        let until = self.env.now() + left;
-        let timeout = self.rpc.extend_timeout(self.read_timeout(left / 2)).min(left / 2);
+        let deadline = self.env.now() + remaining;
+        let timeout = self.rpc.extend_timeout(self.read_timeout(remaining / 2)).min(remaining / 2);
         // Abandon the ping as soon as another store leads. Followers keep redirecting to a frozen leader until they
         // elect a new one, so this may already be the second ping to it.
-        let by_successor = async {
+        let new_leader = async {
             if !self.is_unresponsive(store) {
                 self.env.sleep(self.rpc.extend_timeout(LEADER_SEARCH_DELAY)).await;
             }
             self.wait_for_new_leader(op.key(), store).await;
         };
-        let end = async { within(&self.env, timeout, by_successor).await.unwrap_or_default() };
-        let response = self.relay.call_until(address, Forwarded::Ping, timeout, end).await;
+        let cancel = async { within(&self.env, timeout, new_leader).await.unwrap_or_default() };
+        let response = self.relay.call_until(address, Forwarded::Ping, timeout, cancel).await;
         probe!(Routing, response.is_err() && !op.is_read(), "a write is kept from a store that answers no ping");
         probe!(Routing, response == Ok(Response::Stalled), "a request is kept from a store that is stalled");
-        (response == Ok(Response::Pong)).then(|| until.since(self.env.now()))
+        (response == Ok(Response::Pong)).then(|| deadline.since(self.env.now()))
     }
 
     /// Sends `request` once to the store at `address`. Fails before `timeout` if pings show that the store is
@@ -140,9 +140,9 @@ impl Router {
     /// cause.
     pub(super) fn deadline_error(&self, op: &Op, last: Option<&Error>) -> Error {
         let cause = last.map_or(Cause::Unavailable, Error::cause);
-        let why = last.map_or_else(|| "no route to the key's shard is known yet".into(), Error::to_string);
+        let reason = last.map_or_else(|| "no route to the key's shard is known yet".into(), Error::to_string);
         let shard = lock(&self.state).cache.find_before(op.key()).map(|route| route.shard.clone());
-        let Some(shard) = shard else { return Error::new(cause, format!("not done in time: {why}")) };
+        let Some(shard) = shard else { return Error::new(cause, format!("not done in time: {reason}")) };
         let address_book = lock(&self.address_book);
         let mut causes = String::new();
         let mut unreachable_voters = 0;
@@ -155,11 +155,11 @@ impl Router {
         }
         let voters = shard.voters().count();
         if 2 * unreachable_voters < voters {
-            return Error::new(cause, format!("not done in time: {why}{causes}"));
+            return Error::new(cause, format!("not done in time: {reason}{causes}"));
         }
         let text = format!(
             "not done in time: {} lacks a majority, since {unreachable_voters} of its {voters} replicas cannot be \
-             reached from this node (see `matrixkv ctl status`): {why}{causes}",
+             reached from this node (see `matrixkv ctl status`): {reason}{causes}",
             shard.id
         );
         Error::new(Cause::NoMajority, text)

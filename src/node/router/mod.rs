@@ -324,15 +324,15 @@ impl Router {
         if self.supports_version(version) {
             return Ok(());
         }
-        let why = format!("this request needs {version}, and the cluster has {}", known.0);
-        let why = format!("{why}; it rises when all nodes run a newer build, and none holds the upgrade open");
-        Err(Error::new(Cause::NeedsVersion { needed: version }, why))
+        let reason = format!("this request needs {version}, and the cluster has {}", known.0);
+        let reason = format!("{reason}; it rises when all nodes run a newer build, and none holds the upgrade open");
+        Err(Error::new(Cause::NeedsVersion { needed: version }, reason))
     }
 
     /// Fails while the cluster refuses writes because it is new and not yet replicated.
     #[inline]
     pub(crate) fn require_writable(&self) -> Result<(), Error> {
-        self.node_status.why_writes_refused().map_or(Ok(()), |why| Err(Error::new(Cause::Starting, why)))
+        self.node_status.why_writes_refused().map_or(Ok(()), |reason| Err(Error::new(Cause::Starting, reason)))
     }
 
     /// Fails while this node refuses all client requests for keys, including reads.
@@ -384,16 +384,16 @@ impl Router {
         if self.piggyback.on_request_start() {
             self.env.yield_now().await;
         }
-        let began = self.env.now();
-        let mut tries = RetryState::new(origin, began);
-        let result = self.retry_loop(&op, deadline.unwrap_or(began + self.deadline), retry_time, &mut tries).await;
+        let started_at = self.env.now();
+        let mut retry_state = RetryState::new(origin, started_at);
+        let result = self.retry_loop(&op, deadline.unwrap_or(started_at + self.deadline), retry_time, &mut retry_state).await;
         buggify!(Routing, "request-answer-late", result);
         Self::buggify_response(&op)?;
-        self.log_if_slow(&op, &tries);
+        self.log_if_slow(&op, &retry_state);
         if result.is_ok() {
             self.node_status.record_success();
         }
-        result.map(|response| (response, tries.attempts)).map_err(|error| error.after_attempts(tries.attempts))
+        result.map(|response| (response, retry_state.attempts)).map_err(|error| error.after_attempts(retry_state.attempts))
     }
 
     async fn retry_loop(
@@ -401,82 +401,82 @@ impl Router {
         op: &Op,
         deadline: Instant,
         retry_time: Duration,
-        tries: &mut RetryState,
+        retry_state: &mut RetryState,
     ) -> Result<OpResult, Error> {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
             let now = self.env.now();
-            if now >= deadline || tries.retry_count > 0 && now.since(tries.started_at) >= retry_time {
-                return Err(self.deadline_error(op, tries.last_error.as_ref()));
+            if now >= deadline || retry_state.retry_count > 0 && now.since(retry_state.started_at) >= retry_time {
+                return Err(self.deadline_error(op, retry_state.last_error.as_ref()));
             }
             invariant!(
-                op.is_idempotent() || !tries.attempts.may_have_happened(),
+                op.is_idempotent() || !retry_state.attempts.may_have_happened(),
                 "a write without an id is sent again"
             );
-            tries.last_attempt_at = now;
-            let next = self.attempt(op, tries, now, deadline - now).await;
+            retry_state.last_attempt_at = now;
+            let outcome = self.attempt(op, retry_state, now, deadline - now).await;
             probe!(
                 Routing,
-                matches!(next, AttemptOutcome::RetryUnknown(_)),
+                matches!(outcome, AttemptOutcome::RetryUnknown(_)),
                 "a router repeats a write with an id whose outcome is unknown"
             );
             probe!(
                 Routing,
-                tries.attempts.may_have_happened()
-                    && matches!(next, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_)),
+                retry_state.attempts.may_have_happened()
+                    && matches!(outcome, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_)),
                 "a retry is refused after a try that may have happened"
             );
-            planted!(ForgetUnsureTry, tries.attempts = Attempts::default());
-            tries.attempts.record(matches!(next, AttemptOutcome::RetryUnknown(_)));
-            match next {
+            planted!(ForgetUnsureTry, retry_state.attempts = Attempts::default());
+            retry_state.attempts.record(matches!(outcome, AttemptOutcome::RetryUnknown(_)));
+            match outcome {
                 AttemptOutcome::Done(value) => return Ok(value),
-                AttemptOutcome::Failed(failure) => return Err(failure),
+                AttemptOutcome::Failed(error) => return Err(error),
                 AttemptOutcome::Hedged(result) => return result,
-                AttemptOutcome::RetryNow(reason) if !(tries.retry_count + 1).is_multiple_of(ATTEMPTS_PER_BACKOFF) => {
-                    tries.last_error = Some(reason)
+                AttemptOutcome::RetryNow(reason) if !(retry_state.retry_count + 1).is_multiple_of(ATTEMPTS_PER_BACKOFF) => {
+                    retry_state.last_error = Some(reason)
                 }
-                AttemptOutcome::DiskFull(reason) if now.since(tries.started_at) >= FULL_DISK_WAIT => {
+                AttemptOutcome::DiskFull(reason) if now.since(retry_state.started_at) >= FULL_DISK_WAIT => {
                     return Err(reason);
                 }
                 AttemptOutcome::RetryNow(reason)
                 | AttemptOutcome::RetryAfterBackoff(reason)
                 | AttemptOutcome::RetryUnknown(reason)
                 | AttemptOutcome::DiskFull(reason) => {
-                    tries.last_error = Some(reason);
+                    retry_state.last_error = Some(reason);
                     let pause = lock(&self.rng).jitter(backoff.next_delay());
                     planted!(LeakHashOrder | LeakCounter | LeakClock, let pause = pause + planted::nondeterministic_delay());
                     self.env.sleep(pause.min(deadline - self.env.now())).await;
                 }
             }
-            tries.retry_count += 1;
+            retry_state.retry_count += 1;
         }
     }
 
     /// Sends `op` to one replica. If all replicas of the shard have failed, this also refreshes the routes, because the
     /// cached route may list only replicas that have since moved.
-    async fn attempt(&self, op: &Op, tries: &mut RetryState, now: Instant, left: Duration) -> AttemptOutcome {
-        let Some((route, peer, address, heard)) = self.choose_replica(op, tries, now) else {
+    async fn attempt(&self, op: &Op, retry_state: &mut RetryState, now: Instant, remaining: Duration) -> AttemptOutcome {
+        let Some((route, peer, address, recency)) = self.choose_replica(op, retry_state, now) else {
             self.refresh_routes();
             return AttemptOutcome::RetryAfterBackoff(unavailable("no route to the key's shard is known"));
         };
-        let left =
-            if heard.needs_ping(op) { Box::pin(self.ping(op, peer.store, &address, left)).await } else { Some(left) };
-        let next = match left {
-            Some(left) => self.try_peer(op, &route, peer, &address, tries, left).await,
+        let remaining =
+            if recency.needs_ping(op) { Box::pin(self.ping(op, peer.store, &address, remaining)).await } else { Some(remaining) };
+        let outcome = match remaining {
+            Some(remaining) => self.try_peer(op, &route, peer, &address, retry_state, remaining).await,
             // Skip the backoff: a scan hits the unresponsive store in one shard after another, so the delays would add
             // up.
-            None if heard == ResponseRecency::Unresponsive && tries.retry_count == 0 => {
+            None if recency == ResponseRecency::Unresponsive && retry_state.retry_count == 0 => {
                 return AttemptOutcome::RetryNow(self.on_no_response(&route, peer.store));
             }
             None => AttemptOutcome::RetryAfterBackoff(self.on_no_response(&route, peer.store)),
         };
-        if heard != ResponseRecency::JustNow && matches!(next, AttemptOutcome::Done(_) | AttemptOutcome::RetryNow(_)) {
+        if recency != ResponseRecency::JustNow && matches!(outcome, AttemptOutcome::Done(_) | AttemptOutcome::RetryNow(_)) {
             lock(&self.state).last_responses.record(peer.store, now);
         }
-        if matches!(next, AttemptOutcome::Done(_)) {
+        if matches!(outcome, AttemptOutcome::Done(_)) {
             self.record_confirmed_read(op, &route, peer.store, now);
         }
-        let has_listed = matches!(next, AttemptOutcome::Done(OpResult::Range(RangeReply::Listed { .. })));
+        let has_listed = matches!(outcome, AttemptOutcome::Done(OpResult::Range(RangeReply::Listed { .. })));
         planted!(ForgetListingLeader, let has_listed = false);
         if has_listed {
             // Cache the replica as leader, because only a leader serves a list, and watches rely on that to find it. If
@@ -484,7 +484,7 @@ impl Router {
             // poll miss it.
             lock(&self.state).cache.record_leader(route.shard.id, peer.replica);
         }
-        let is_refused = matches!(next, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_));
+        let is_refused = matches!(outcome, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_));
         probe!(
             Routing,
             is_refused && op.allows_follower_read() && route.leader.is_some_and(|leader| leader != peer),
@@ -498,22 +498,22 @@ impl Router {
             !route.shard.range.contains(op.key()),
             "a router knows no shard for a key and asks the one before it"
         );
-        let all_tried = (tries.retry_count as usize + 1).is_multiple_of(route.shard.peers.len());
+        let all_tried = (retry_state.retry_count as usize + 1).is_multiple_of(route.shard.peers.len());
         let is_outside_range = !route.shard.range.contains(op.key());
-        let has_failed = match &next {
+        let has_failed = match &outcome {
             AttemptOutcome::Failed(error) => error.is_unknown(),
-            next => matches!(next, AttemptOutcome::RetryAfterBackoff(_) | AttemptOutcome::RetryUnknown(_)),
+            outcome => matches!(outcome, AttemptOutcome::RetryAfterBackoff(_) | AttemptOutcome::RetryUnknown(_)),
         };
         planted!(KeepLoneRoute, let has_failed = has_failed && route.shard.peers.len() > 1);
         if has_failed && (all_tried || is_outside_range) {
             self.refresh_routes();
         }
-        next
+        outcome
     }
 
-    /// Returns the timeout for one read attempt, given the time `left` until the deadline.
-    fn read_timeout(&self, left: Duration) -> Duration {
-        left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_ATTEMPTS_MIN)
+    /// Returns the timeout for one read attempt, given the time `remaining` until the deadline.
+    fn read_timeout(&self, remaining: Duration) -> Duration {
+        remaining.min(READ_TIMEOUT_MAX).min(self.deadline / READ_ATTEMPTS_MIN)
     }
 
     /// Sends `op` to `peer` once, after admission control, and classifies the response.
@@ -523,33 +523,33 @@ impl Router {
         route: &ShardRoute,
         peer: Peer,
         address: &str,
-        tries: &mut RetryState,
-        mut left: Duration,
+        retry_state: &mut RetryState,
+        mut remaining: Duration,
     ) -> AttemptOutcome {
-        let mut now = tries.last_attempt_at;
-        let mut pass = None;
-        (tries.store, tries.queue_time) = (peer.store, Duration::ZERO);
-        if let Some(cost) = admission::cost(op).filter(|_| tries.origin != RequestOrigin::URGENT) {
-            let began = self.env.now();
-            let admitted = Box::pin(self.admit((peer.store, op.is_read()), tries.origin, cost, left)).await;
+        let mut now = retry_state.last_attempt_at;
+        let mut permit = None;
+        (retry_state.store, retry_state.queue_time) = (peer.store, Duration::ZERO);
+        if let Some(cost) = admission::cost(op).filter(|_| retry_state.origin != RequestOrigin::URGENT) {
+            let started_at = self.env.now();
+            let admitted = Box::pin(self.admit((peer.store, op.is_read()), retry_state.origin, cost, remaining)).await;
             now = self.env.now();
-            (tries.queue_time, left) = (now.since(began), left.saturating_sub(now.since(began)));
+            (retry_state.queue_time, remaining) = (now.since(started_at), remaining.saturating_sub(now.since(started_at)));
             match admitted {
-                Ok(admitted) => pass = Some(admitted),
-                Err(why) => return AttemptOutcome::Failed(Error::new(Cause::Overloaded, why)),
+                Ok(admitted) => permit = Some(admitted),
+                Err(reason) => return AttemptOutcome::Failed(Error::new(Cause::Overloaded, reason)),
             }
         }
         // A write's attempt gets all remaining time as long as its store is the leader, because a retry would only
         // queue behind it.
-        let read_timeout = self.read_timeout(left);
-        let timeout = if op.is_read() && !tries.may_hedge(op) { read_timeout } else { left };
-        let is_local = tries.is_local;
+        let read_timeout = self.read_timeout(remaining);
+        let timeout = if op.is_read() && !retry_state.may_hedge(op) { read_timeout } else { remaining };
+        let is_local = retry_state.is_local;
         let mut request =
             DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone(), is_local };
-        matrixkv_core::shard::deduct_wait(&mut request.op, now.since(tries.started_at));
-        let mut beside = None;
-        let retry_state = &*tries;
-        let end = async {
+        matrixkv_core::shard::deduct_wait(&mut request.op, now.since(retry_state.started_at));
+        let mut late_outcome = None;
+        let retry_state = &*retry_state;
+        let cancel = async {
             let early = LEADER_SEARCH_DELAY.min(read_timeout);
             self.env.sleep(early).await;
             // Read the clock again, because a ping may have delayed the request.
@@ -557,19 +557,19 @@ impl Router {
             let store = peer.store;
             let hedge_at = now + (read_timeout - early);
             let deadline = now + (timeout - early);
-            beside = self
+            late_outcome = self
                 .supervise_late_attempt(
                     LateAttempt { op, route, store, address, retry_state, hedge_at, deadline },
-                    pass,
+                    permit,
                 )
                 .await;
         };
-        let response = self.relay.call_until(address, Forwarded::Data(request), timeout, end).await;
-        if let Some(next) = beside {
-            return next;
+        let response = self.relay.call_until(address, Forwarded::Data(request), timeout, cancel).await;
+        if let Some(outcome) = late_outcome {
+            return outcome;
         }
         let is_in_doubt = matches!(response, Err(CallError::Lost) | Ok(Response::Data(DataReply::Unknown(_))));
-        let next = match response {
+        let outcome = match response {
             Ok(Response::Data(reply)) => self.handle_reply(op, route.shard.id, peer, reply),
             Ok(_) => AttemptOutcome::RetryAfterBackoff(Error::unexpected_reply(op.name())),
             Err(CallError::NotSent) => {
@@ -583,19 +583,19 @@ impl Router {
                 AttemptOutcome::RetryAfterBackoff(unavailable(format!("{} cannot be reached", peer.store)))
             }
             Err(CallError::Lost) => {
-                let no_answer = self.on_no_response(route, peer.store);
+                let no_response = self.on_no_response(route, peer.store);
                 if op.is_read() {
-                    AttemptOutcome::RetryAfterBackoff(no_answer)
+                    AttemptOutcome::RetryAfterBackoff(no_response)
                 } else {
-                    on_unknown_outcome(op, no_answer)
+                    on_unknown_outcome(op, no_response)
                 }
             }
         };
         invariant!(
-            !is_in_doubt || op.is_read() || next.is_unknown(),
+            !is_in_doubt || op.is_read() || outcome.is_unknown(),
             "a write that may have happened counts as refused"
         );
-        next
+        outcome
     }
 
     fn handle_reply(&self, op: &Op, shard: ShardId, peer: Peer, reply: DataReply) -> AttemptOutcome {
@@ -619,7 +619,7 @@ impl Router {
         );
         match reply {
             DataReply::Done(response) => AttemptOutcome::Done(response),
-            DataReply::Unknown(why) => on_unknown_outcome(op, unavailable(why)),
+            DataReply::Unknown(reason) => on_unknown_outcome(op, unavailable(reason)),
             DataReply::Refused(refusal) => {
                 let error = || Error::refused(peer.store, &refusal);
                 match refusal.cause {
@@ -648,8 +648,8 @@ impl Router {
     /// its last heartbeat.
     fn has_voter_with_free_space(&self, op: &Op, leader: Peer) -> bool {
         let Some(route) = lock(&self.state).cache.find_before_arc(op.key()).cloned() else { return false };
-        let book = lock(&self.address_book);
-        let has_space = |peer: &Peer| book.stores.get(&peer.store).is_some_and(|store| store.available > 0);
+        let address_book = lock(&self.address_book);
+        let has_space = |peer: &Peer| address_book.stores.get(&peer.store).is_some_and(|store| store.available > 0);
         route.shard.voters().any(|peer| peer.store != leader.store && has_space(peer))
     }
 
@@ -657,11 +657,11 @@ impl Router {
     /// otherwise after a backoff.
     fn handle_refusal(&self, op: &Op, shard: ShardId, peer: Peer, refusal: &Refusal) -> AttemptOutcome {
         let mut state = lock(&self.state);
-        let mut learnt = false;
+        let mut has_new_route = false;
         for route in refusal.routes() {
-            learnt |= state.cache.insert_if_newer(route);
+            has_new_route |= state.cache.insert_if_newer(route);
         }
-        let why = Error::refused(peer.store, refusal);
+        let reason = Error::refused(peer.store, refusal);
         match &refusal.cause {
             // Another replica may lead by now.
             RefusalCause::NoSuchShard(_) | RefusalCause::Unavailable => state.cache.forget_leader(shard),
@@ -672,8 +672,8 @@ impl Router {
             _ => {}
         }
         let leader = state.cache.find(op.key()).and_then(|route| route.leader);
-        let is_another = leader.is_some_and(|leader| learnt || leader != peer);
-        if is_another { AttemptOutcome::RetryNow(why) } else { AttemptOutcome::RetryAfterBackoff(why) }
+        let has_new_leader = leader.is_some_and(|leader| has_new_route || leader != peer);
+        if has_new_leader { AttemptOutcome::RetryNow(reason) } else { AttemptOutcome::RetryAfterBackoff(reason) }
     }
 
     /// Sends the shard's reads to its leader for a while if `peer`, which failed to serve a read, is on this node. That
@@ -703,7 +703,7 @@ impl Router {
     fn choose_replica(
         &self,
         op: &Op,
-        tries: &RetryState,
+        retry_state: &RetryState,
         now: Instant,
     ) -> Option<(Arc<ShardRoute>, Peer, String, ResponseRecency)> {
         let is_in_use =
@@ -713,33 +713,33 @@ impl Router {
         let route = state.cache.find_before_arc(op.key())?.clone();
         let holder = holder.and_then(|store| {
             let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
-            route.shard.peer_on(store).copied().or((tries.retry_count < FORMER_VIEW_HOLDER_ATTEMPTS).then_some(former))
+            route.shard.peer_on(store).copied().or((retry_state.retry_count < FORMER_VIEW_HOLDER_ATTEMPTS).then_some(former))
         });
         let usual = self.local_voter_for_read(&state, &route, op, now).or(route.leader);
-        let peer = match holder.or_else(|| state.alternative_read_replica(&route, usual, op, tries, now)).or(usual) {
+        let peer = match holder.or_else(|| state.alternative_read_replica(&route, usual, op, retry_state, now)).or(usual) {
             Some(peer) => peer,
-            None => state.rotation.next(&route.shard.peers, tries.retry_count, now)?,
+            None => state.rotation.next(&route.shard.peers, retry_state.retry_count, now)?,
         };
-        let heard = match state.last_responses.recency(peer.store, now) {
+        let recency = match state.last_responses.recency(peer.store, now) {
             ResponseRecency::Recently | ResponseRecency::LongAgo
                 if self.seems_unresponsive(&state, peer.store, now) =>
             {
                 ResponseRecency::Unresponsive
             }
-            heard => heard,
+            recency => recency,
         };
         drop(state);
         let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();
-        Some((route, peer, address, heard))
+        Some((route, peer, address, recency))
     }
 }
 
-fn unavailable(why: impl Into<Box<str>>) -> Error {
-    Error::new(Cause::Unavailable, why)
+fn unavailable(reason: impl Into<Box<str>>) -> Error {
+    Error::new(Cause::Unavailable, reason)
 }
 
 /// Decides how to continue after a write with an unknown outcome: retry if it is idempotent, and fail otherwise.
-fn on_unknown_outcome(op: &Op, why: Error) -> AttemptOutcome {
-    planted!(RetryUnknown, return AttemptOutcome::RetryAfterBackoff(why));
-    if op.is_idempotent() { AttemptOutcome::RetryUnknown(why) } else { AttemptOutcome::Failed(why.may_have_happened()) }
+fn on_unknown_outcome(op: &Op, error: Error) -> AttemptOutcome {
+    planted!(RetryUnknown, return AttemptOutcome::RetryAfterBackoff(error));
+    if op.is_idempotent() { AttemptOutcome::RetryUnknown(error) } else { AttemptOutcome::Failed(error.may_have_happened()) }
 }

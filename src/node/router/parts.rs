@@ -57,22 +57,22 @@ impl Router {
         &self,
         origin: RequestOrigin,
         request: PageRequest,
-        proof: RevisionNeed,
+        revision_need: RevisionNeed,
     ) -> Result<ScanPart, Error> {
         let PageRequest { range, order, rows_max, bytes_max, detail } = request;
-        let is_part = proof != RevisionNeed::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
-        let mut asked = range.clone();
+        let is_part = revision_need != RevisionNeed::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
+        let mut requested = range.clone();
         loop {
             if order == Order::Descending {
-                asked.start = self.routes().last_boundary(&asked);
+                requested.start = self.routes().last_boundary(&requested);
             }
             let mut revision = None;
-            if proof == RevisionNeed::Needed && !is_part {
-                revision = Some(self.list(&asked, 0).await?.span.revision);
+            if revision_need == RevisionNeed::Needed && !is_part {
+                revision = Some(self.list(&requested, 0).await?.span.revision);
             }
-            let op = Op::Scan { range: asked.clone(), rows_max, bytes_max, detail, order, is_part };
-            let answer = self.send_with_origin(origin, op).await?;
-            let mut part = match answer {
+            let op = Op::Scan { range: requested.clone(), rows_max, bytes_max, detail, order, is_part };
+            let response = self.send_with_origin(origin, op).await?;
+            let mut part = match response {
                 OpResult::Range(RangeReply::Part { rows, next, revision, ends_at_lock }) => {
                     ScanPart { rows, next, revision, is_atomic: revision.is_some(), ends_at_lock }
                 }
@@ -83,19 +83,19 @@ impl Router {
                     ScanPart { rows, next, revision, is_atomic, ends_at_lock: false }
                 }
                 OpResult::Range(RangeReply::Next(boundary))
-                    if *asked.start < *boundary && asked.contains(&boundary) =>
+                    if *requested.start < *boundary && requested.contains(&boundary) =>
                 {
                     probe!(Reads, "a reverse scan learns of a later shard");
                     // Refresh all routes: there may be many unknown shards, and each would cost another request.
                     self.refresh_routes();
-                    asked.start = boundary.into();
+                    requested.start = boundary.into();
                     continue;
                 }
                 _ => return Err(Error::unexpected_reply("a scan")),
             };
-            if range.start < asked.start {
+            if range.start < requested.start {
                 probe!(Reads, part.next.is_none(), "a reverse scan reaches the shard before");
-                part.next.get_or_insert_with(|| asked.start.into());
+                part.next.get_or_insert_with(|| requested.start.into());
             }
             return Ok(part);
         }

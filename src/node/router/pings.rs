@@ -68,19 +68,19 @@ impl Router {
     /// Pings `store` in the background, unless a ping is in flight or was sent very recently.
     fn begin_ping(&self, store: StoreId) {
         let address = self.address_book().stores.get(&store).map(|info| info.client_address.clone());
-        let is_possible = |address: &String| !self.rpc.is_own(address);
-        let (Some(address), began) = (address.filter(is_possible), self.env.now()) else { return };
+        let is_remote = |address: &String| !self.rpc.is_own(address);
+        let (Some(address), started_at) = (address.filter(is_remote), self.env.now()) else { return };
         {
             let mut state = lock(&self.state);
-            let pinged = state.pings.0.entry(store).or_default();
-            if pinged
+            let ping_state = state.pings.0.entry(store).or_default();
+            if ping_state
                 .last_ping
-                .is_some_and(|(last, is_in_flight)| is_in_flight || began.since(last) < PING_INTERVAL_MIN)
+                .is_some_and(|(last, is_in_flight)| is_in_flight || started_at.since(last) < PING_INTERVAL_MIN)
             {
                 return;
             }
-            pinged.last_ping = Some((began, true));
-            pinged.no_response_since.get_or_insert(began);
+            ping_state.last_ping = Some((started_at, true));
+            ping_state.no_response_since.get_or_insert(started_at);
         }
         let env = self.env.clone();
         let rpc = self.rpc.clone();
@@ -88,12 +88,12 @@ impl Router {
         self.env.spawn("ping", async move {
             let response = rpc.call(Channel::Client, &address, Request::Ping, PING_TIMEOUT).await;
             let (now, mut state) = (env.now(), lock(&state));
-            let pinged = state.pings.0.entry(store).or_default();
-            pinged.last_ping = Some((began, false));
+            let ping_state = state.pings.0.entry(store).or_default();
+            ping_state.last_ping = Some((started_at, false));
             if let Ok(response) = response {
-                pinged.last_stalled_at = if response == Response::Stalled { Some(now) } else { pinged.last_stalled_at };
-                (pinged.no_response_since, pinged.last_response_at) = (None, now);
-                pinged.round_trips.add(now, now.since(began));
+                ping_state.last_stalled_at = if response == Response::Stalled { Some(now) } else { ping_state.last_stalled_at };
+                (ping_state.no_response_since, ping_state.last_response_at) = (None, now);
+                ping_state.round_trips.add(now, now.since(started_at));
             }
         });
     }
@@ -121,7 +121,7 @@ impl Router {
     pub(crate) fn is_silent(&self, store: StoreId) -> bool {
         self.begin_ping(store);
         let now = self.env.now();
-        lock(&self.state).pings.0.get(&store).is_some_and(|pinged| pinged.is_silent(self.election_timeout, now))
+        lock(&self.state).pings.0.get(&store).is_some_and(|ping_state| ping_state.is_silent(self.election_timeout, now))
     }
 
     /// Returns whether `store` does not respond to pings or is stalled. Each call also starts a ping if one is due.
@@ -144,7 +144,7 @@ impl Router {
             .pings
             .0
             .get(&store)
-            .is_some_and(|pinged| pinged.is_stalled() || pinged.is_silent(self.election_timeout, now))
+            .is_some_and(|ping_state| ping_state.is_stalled() || ping_state.is_silent(self.election_timeout, now))
     }
 
     /// Returns whether the shard of `key` lacks a quorum only because of stores that were stalled within the last
@@ -160,8 +160,8 @@ impl Router {
         let mut stalled = 0;
         for peer in route.shard.voters() {
             match state.pings.0.get(&peer.store) {
-                Some(pinged) if pinged.is_silent(self.election_timeout, now) => {}
-                Some(pinged) if pinged.last_stalled_at.is_some_and(|at| now.since(at) < period) => stalled += 1,
+                Some(ping_state) if ping_state.is_silent(self.election_timeout, now) => {}
+                Some(ping_state) if ping_state.last_stalled_at.is_some_and(|at| now.since(at) < period) => stalled += 1,
                 _ => working += 1,
             }
         }
@@ -171,7 +171,7 @@ impl Router {
 
     /// Returns whether `store` has responded to a ping after `since`.
     pub(super) fn has_responded_since(&self, store: StoreId, since: Instant) -> bool {
-        lock(&self.state).pings.0.get(&store).is_some_and(|pinged| pinged.last_response_at > since)
+        lock(&self.state).pings.0.get(&store).is_some_and(|ping_state| ping_state.last_response_at > since)
     }
 
     /// Returns whether the newest store with this client address [is unresponsive](Self::is_unresponsive).
@@ -185,11 +185,11 @@ impl Router {
     /// value means that this node is the distant one.
     pub(crate) fn measure_peers(&self) -> Duration {
         let own = self.store();
-        let book = self.address_book();
-        let ring = book.stores.range(own..).chain(book.stores.range(..own)).map(|(_, info)| info);
+        let address_book = self.address_book();
+        let ring = address_book.stores.range(own..).chain(address_book.stores.range(..own)).map(|(_, info)| info);
         let peers = ring.filter(|info| info.id != own && matches!(info.state, StoreState::Up | StoreState::Draining));
         let peers: Vec<_> = peers.map(|info| info.id).take(PINGED_PEERS_MAX).collect();
-        drop(book);
+        drop(address_book);
         peers.iter().for_each(|store| self.begin_ping(*store));
         let mut times: Vec<_> = peers.into_iter().filter_map(|store| self.round_trip(store)).collect();
         times.sort_unstable();

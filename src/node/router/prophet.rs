@@ -75,10 +75,10 @@ impl ProphetClient {
         }
     }
 
-    /// Increases the registration timeout if the call that started at `began` used up its whole `timeout`.
-    fn adapt_timeout(&self, began: Instant, timeout: Duration) {
+    /// Increases the registration timeout if the call that started at `started_at` used up its whole `timeout`.
+    fn adapt_timeout(&self, started_at: Instant, timeout: Duration) {
         planted!(FixedRegistrationTimeout, return);
-        if self.env.now().since(began) >= timeout {
+        if self.env.now().since(started_at) >= timeout {
             self.registration_timeout.lock().expect("no holder panics").grow_past(timeout);
         }
     }
@@ -90,26 +90,26 @@ impl ProphetClient {
     pub async fn call(&self, request: ProphetRequest) -> Result<ProphetReply, String> {
         buggify!(Prophet, "prophet-call-refused", return Err(REFUSED_MESSAGE.into()));
         buggify!(Prophet, "prophet-call-late");
-        let mut why = "no Prophet member is known".to_owned();
+        let mut reason = "no Prophet member is known".to_owned();
         let mut candidates = self.candidates();
         if candidates.is_empty() {
             candidates = self.discover().await?;
         }
-        let mut hops = 0;
-        let led = self.leader.lock().expect("no holder panics").clone();
+        let mut attempts = 0;
+        let last_leader = self.leader.lock().expect("no holder panics").clone();
         while let Some(address) = candidates.first().cloned() {
             candidates.remove(0);
-            hops += 1;
-            if hops > MEMBER_ATTEMPTS_MAX {
+            attempts += 1;
+            if attempts > MEMBER_ATTEMPTS_MAX {
                 break;
             }
-            let began = self.env.now();
+            let started_at = self.env.now();
             let timeout = self.timeout();
             let response = self.relay.call(&address, Forwarded::Prophet(request.clone()), timeout).await;
-            self.adapt_timeout(began, timeout);
+            self.adapt_timeout(started_at, timeout);
             match response {
                 Ok(Response::Prophet(ProphetReply::NotLeader(leader))) => {
-                    why = format!("{address} does not lead Prophet");
+                    reason = format!("{address} does not lead Prophet");
                     candidates.retain(|candidate| Some(candidate) != leader.as_ref());
                     if let Some(leader) = leader.filter(|leader| *leader != address) {
                         candidates.insert(0, leader);
@@ -127,22 +127,22 @@ impl ProphetClient {
                     buggify!(Prophet, "prophet-answer-late", reply);
                     return Ok(reply);
                 }
-                Ok(_) => why = format!("{address} answered something else"),
+                Ok(_) => reason = format!("{address} answered something else"),
                 Err(error) => {
                     // Forget this leader, so that the next request does not wait for the same timeout again.
-                    if led.as_ref() == Some(&address) {
+                    if last_leader.as_ref() == Some(&address) {
                         self.set_leader(None);
                     }
-                    why = match error {
+                    reason = match error {
                         CallError::NotSent => format!("Prophet at {address} cannot be reached"),
                         CallError::Lost => format!("Prophet at {address} does not answer"),
                     };
-                    why.extend(self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")));
+                    reason.extend(self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")));
                     let is_unknown = request.changes_cluster() && matches!(error, CallError::Lost);
                     planted!(RepeatUnknownCommand, let is_unknown = false);
                     if is_unknown {
                         probe!(Prophet, "an administrator's command gets no answer from Prophet");
-                        return Ok(ProphetReply::Unknown(why));
+                        return Ok(ProphetReply::Unknown(reason));
                     }
                 }
             }
@@ -150,7 +150,7 @@ impl ProphetClient {
         self.set_leader(None);
         // Members may have moved since the address book was written.
         let _ = self.discover().await;
-        Err(self.quorum_loss_message().map_or(why.clone(), |cause| format!("{cause}: {why}")))
+        Err(self.quorum_loss_message().map_or(reason.clone(), |cause| format!("{cause}: {reason}")))
     }
 
     /// Returns an error message if a quorum of Prophet's members is unreachable. The error from the last member tried
@@ -185,18 +185,18 @@ let names = names.join(", ");
     /// Fetches Prophet's members from the configured URLs, and returns their addresses. Members of another cluster are
     /// ignored. If this node has no cluster yet and two different clusters respond, discovery fails.
     async fn discover(&self) -> Result<Vec<String>, String> {
-        let mut why = "no client URL of a Prophet member is configured".to_owned();
+        let mut reason = "no client URL of a Prophet member is configured".to_owned();
         let mut cluster = self.identity.get().cluster;
         let is_ours = !cluster.is_none();
         let mut first = None;
         for url in self.discovery_urls.iter() {
-            let began = self.env.now();
+            let started_at = self.env.now();
             let timeout = self.timeout();
             let response = fetch_members(&self.env, url, timeout).await;
-            self.adapt_timeout(began, timeout);
+            self.adapt_timeout(started_at, timeout);
             match response {
-                Ok(found) if found.members.is_empty() => why = format!("{url} is not a member yet"),
-                Ok(found) if self.is_led_by_gone_store(&found) => why = format!("the leader of {url} was given up"),
+                Ok(found) if found.members.is_empty() => reason = format!("{url} is not a member yet"),
+                Ok(found) if self.is_led_by_gone_store(&found) => reason = format!("the leader of {url} was given up"),
                 Ok(found) if cluster.is_none() || found.cluster == cluster => {
                     cluster = found.cluster;
                     first.get_or_insert(found);
@@ -205,16 +205,16 @@ let names = names.join(", ");
                     }
                 }
                 Ok(found) => {
-                    why = format!("{url} is of another cluster: {} instead of {cluster}", found.cluster);
-                    log::warn!(why, "the answer of a configured client URL is ignored");
+                    reason = format!("{url} is of another cluster: {} instead of {cluster}", found.cluster);
+                    log::warn!(reason, "the answer of a configured client URL is ignored");
                     if !is_ours {
-                        return Err(why);
+                        return Err(reason);
                     }
                 }
-                Err(error) => why = format!("{url}: {error}"),
+                Err(error) => reason = format!("{url}: {error}"),
             }
         }
-        first.map(|found| self.save_members(found)).ok_or(why)
+        first.map(|found| self.save_members(found)).ok_or(reason)
     }
 
     /// Returns whether the discovered leader is on a removed or lost store. Such members can elect a leader among

@@ -28,11 +28,11 @@ impl Router {
         check_reply(self.prophet.call(request).await)
     }
 
-    /// Sends `request` to Prophet's leader and extracts the result with `pick`, which returns `None` for a reply of the
+    /// Sends `request` to Prophet's leader and extracts the result with `extract`, which returns `None` for a reply of the
     /// wrong type.
-    async fn call_prophet<T>(&self, request: ProphetRequest, pick: fn(ProphetReply) -> Option<T>) -> Result<T, Error> {
+    async fn call_prophet<T>(&self, request: ProphetRequest, extract: fn(ProphetReply) -> Option<T>) -> Result<T, Error> {
         let reply = self.send_to_prophet(request).await?;
-        pick(reply).ok_or_else(|| Error::unexpected_reply("a request to Prophet"))
+        extract(reply).ok_or_else(|| Error::unexpected_reply("a request to Prophet"))
     }
 
     /// Sends a command to Prophet's leader, and succeeds if it is accepted.
@@ -42,44 +42,44 @@ impl Router {
 
     /// Fetches the cluster's users from Prophet.
     pub(crate) async fn users(&self) -> Result<Option<Vec<User>>, Error> {
-        let pick = |reply| if let ProphetReply::Users(users) = reply { Some(users) } else { None };
-        self.call_prophet(ProphetRequest::Users { known: None }, pick).await
+        let extract = |reply| if let ProphetReply::Users(users) = reply { Some(users) } else { None };
+        self.call_prophet(ProphetRequest::Users { known: None }, extract).await
     }
 
     /// Fetches the stamp that identifies Prophet's current policy (its users and settings). That policy includes all
     /// changes committed before this call.
     pub(crate) async fn policy_stamp(&self) -> Result<u64, Error> {
-        let pick = |reply| if let ProphetReply::Policy(Some(policy)) = reply { Some(policy.stamp) } else { None };
-        self.call_prophet(ProphetRequest::Policy { known: 0 }, pick).await
+        let extract = |reply| if let ProphetReply::Policy(Some(policy)) = reply { Some(policy.stamp) } else { None };
+        self.call_prophet(ProphetRequest::Policy { known: 0 }, extract).await
     }
 
     pub(crate) async fn settings(&self) -> Result<ClusterSettings, Error> {
-        let pick = |reply| if let ProphetReply::Settings(settings) = reply { Some(*settings) } else { None };
-        self.call_prophet(ProphetRequest::Settings, pick).await
+        let extract = |reply| if let ProphetReply::Settings(settings) = reply { Some(*settings) } else { None };
+        self.call_prophet(ProphetRequest::Settings, extract).await
     }
 
     pub(crate) async fn operators(&self) -> Result<KnownOperators, Error> {
-        let pick = |reply| {
+        let extract = |reply| {
             let ProphetReply::Operators { running, recent, decisions, total } = reply else { return None };
             Some(KnownOperators { running, recent, decisions, total })
         };
-        self.call_prophet(ProphetRequest::Operators, pick).await
+        self.call_prophet(ProphetRequest::Operators, extract).await
     }
 
     pub(crate) async fn explain(&self, shard: ShardId) -> Result<Vec<String>, Error> {
-        let pick = |reply| if let ProphetReply::Explained(reasons) = reply { Some(reasons) } else { None };
-        self.call_prophet(ProphetRequest::Explain(shard), pick).await
+        let extract = |reply| if let ProphetReply::Explained(reasons) = reply { Some(reasons) } else { None };
+        self.call_prophet(ProphetRequest::Explain(shard), extract).await
     }
 }
 
 /// Converts a failed call, a refusal or an unknown outcome into an [`Error`], and passes other replies through.
 pub(super) fn check_reply(reply: Result<ProphetReply, String>) -> Result<ProphetReply, Error> {
     match reply {
-        Ok(ProphetReply::Refused(why) | ProphetReply::RefusedWithCause(_, why)) => Err(Error::invalid(why)),
-        Ok(ProphetReply::Unknown(why)) => {
-            Err(Error::unknown(Cause::ProphetUnavailable, format!("{why}: it may have been decided")))
+        Ok(ProphetReply::Refused(reason) | ProphetReply::RefusedWithCause(_, reason)) => Err(Error::invalid(reason)),
+        Ok(ProphetReply::Unknown(reason)) => {
+            Err(Error::unknown(Cause::ProphetUnavailable, format!("{reason}: it may have been decided")))
         }
-        Ok(ProphetReply::RetryLater(why)) | Err(why) => Err(Error::new(Cause::ProphetUnavailable, why)),
+        Ok(ProphetReply::RetryLater(reason)) | Err(reason) => Err(Error::new(Cause::ProphetUnavailable, reason)),
         Ok(reply) => Ok(reply),
     }
 }

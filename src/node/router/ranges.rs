@@ -44,7 +44,7 @@ impl Router {
         let results = stream::iter(shard_ranges).map(|piece| self.delete_sequentially(piece, &progress));
         let first_failure = async |first: Result<(), Error>, result| first.and(result);
         match results.buffer_unordered(CONCURRENT_SHARDS_MAX.get()).fold(Ok(()), first_failure).await {
-            Err(failure) if progress.may_have_deleted.load(Relaxed) => Err(failure.partially_applied(PARTLY_DELETED)),
+            Err(error) if progress.may_have_deleted.load(Relaxed) => Err(error.partially_applied(PARTLY_DELETED)),
             result => result,
         }
     }
@@ -115,7 +115,7 @@ impl Router {
                 Err(error) if error.is_transient() && self.env.now() < deadline => {
                     self.env.sleep(backoff.next_delay()).await
                 }
-                Err(failure) => return Err(failure),
+                Err(error) => return Err(error),
             }
         }
     }
@@ -123,9 +123,9 @@ impl Router {
     /// Requests Prophet's permission to merge at `key`. A refusal is reported as transient if reading the shard shows
     /// that Prophet's information is stale.
     async fn check_merge_allowed(&self, key: &[u8]) -> Result<(), Error> {
-        let (sees_no_boundary, why) = match self.prophet.call(ProphetRequest::MayMerge(key.to_vec())).await {
-            Ok(ProphetReply::RefusedWithCause(ProphetRefusal::NoBoundary, why)) => (true, why),
-            Ok(ProphetReply::Refused(why)) => (false, why),
+        let (sees_no_boundary, reason) = match self.prophet.call(ProphetRequest::MayMerge(key.to_vec())).await {
+            Ok(ProphetReply::RefusedWithCause(ProphetRefusal::NoBoundary, reason)) => (true, reason),
+            Ok(ProphetReply::Refused(reason)) => (false, reason),
             reply => return expect_accepted(check_reply(reply)?),
         };
         let range = KeyRange { start: key.to_vec(), end: Vec::new() };
@@ -139,6 +139,6 @@ impl Router {
                 "Prophet waits for the next heartbeat of the shard at this key",
             ));
         }
-        Err(Error::invalid(why))
+        Err(Error::invalid(reason))
     }
 }

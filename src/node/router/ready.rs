@@ -26,12 +26,12 @@ const READINESS_READS_MAX: usize = 8;
 impl Router {
     /// Returns the readiness checks that use only local state, both required and informational.
     pub fn readiness_checks(&self) -> Vec<ReadinessCheck> {
-        let is_blank = {
+        let needs_routes = {
             let state = lock(&self.state);
             state.cache.is_empty() || !state.has_cluster_contact
         };
         // An idle node learns no routes and contacts no other node, so it would never become ready without a refresh.
-        if is_blank {
+        if needs_routes {
             self.refresh_routes();
         }
         let timeout = self.prophet_contact_timeout();
@@ -40,8 +40,8 @@ impl Router {
             .why_waiting_for_restore()
             .unwrap_or_else(|| "the store is not registered with Prophet yet".into());
         let state = lock(&self.state);
-        let trouble = |is_bad: bool, why: &str| is_bad.then(|| why.to_owned());
-        let silence = state.last_prophet_contact.map(|heard| self.env.now().since(heard));
+        let problem_if = |is_bad: bool, reason: &str| is_bad.then(|| reason.to_owned());
+        let silence = state.last_prophet_contact.map(|last_contact| self.env.now().since(last_contact));
         let prophet = match silence {
             None => Some("Prophet has not answered since this node started".to_owned()),
             Some(silent) if silent > timeout => Some(format!("Prophet has not answered for {silent:.0?}")),
@@ -51,15 +51,15 @@ impl Router {
         let leaderless = state.local_routes.values().find(|route| route.leader.is_none());
         let check = |name, is_required, problem| ReadinessCheck { name, is_required, problem };
         vec![
-            check("store", true, trouble(state.store.is_none(), &no_store)),
+            check("store", true, problem_if(state.store.is_none(), &no_store)),
             check(
                 "company",
                 true,
-                trouble(!state.has_cluster_contact, "no node of the cluster has answered since this one started"),
+                problem_if(!state.has_cluster_contact, "no node of the cluster has answered since this one started"),
             ),
-            check("routes", true, trouble(state.cache.is_empty(), "no routes are known yet")),
+            check("routes", true, problem_if(state.cache.is_empty(), "no routes are known yet")),
             check("prophet", false, prophet),
-            check("replicas", false, quarantined.map(|(shard, why)| format!("{shard} is quarantined: {why}"))),
+            check("replicas", false, quarantined.map(|(shard, reason)| format!("{shard} is quarantined: {reason}"))),
             check(
                 "leaders",
                 false,
@@ -119,7 +119,7 @@ impl Router {
             self.last_prophet_contact().is_none() || self.time_since_prophet_contact() > self.prophet_contact_timeout();
         let state = lock(&self.state);
         // A response from Prophet is not enough: its only voter may be on this node, and responds during any partition.
-        state.has_voter_with_leader().map_or(is_prophet_silent || state.are_peers_unreachable, |hears| !hears)
+        state.has_voter_with_leader().map_or(is_prophet_silent || state.are_peers_unreachable, |has_leader| !has_leader)
     }
 
     /// Returns whether any voter on this node has no known leader. Sends no message.

@@ -75,19 +75,19 @@ impl RelayClient {
         self.call_until(address, request, timeout, async { self.0.env.sleep(timeout).await }).await
     }
 
-    /// Makes a call like [`Self::call`], but times out when `end` resolves. `end` must resolve within `timeout`.
+    /// Makes a call like [`Self::call`], but times out when `cancel` resolves. `cancel` must resolve within `timeout`.
     pub async fn call_until(
         &self,
         address: &str,
         request: Forwarded,
         timeout: Duration,
-        end: impl Future<Output = ()>,
+        cancel: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
         let via = self.searches().get(address).and_then(|search| search.via.clone());
         let response = match via {
-            None => self.0.rpc.call_until(self.0.channel, address, request.into(), end).await,
+            None => self.0.rpc.call_until(self.0.channel, address, request.into(), cancel).await,
             // Boxed, so that the future of each direct call stays small.
-            Some(via) => Box::pin(self.call_via(&via, address, request, timeout, end)).await,
+            Some(via) => Box::pin(self.call_via(&via, address, request, timeout, cancel)).await,
         };
         if response.is_err() {
             self.begin_search(address);
@@ -101,7 +101,7 @@ impl RelayClient {
         address: &str,
         request: Forwarded,
         timeout: Duration,
-        end: impl Future<Output = ()>,
+        cancel: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
         if self.has_only_gone_stores(address) {
             return Err(CallError::NotSent);
@@ -114,7 +114,7 @@ impl RelayClient {
         probe!(Relay, matches!(request, Forwarded::Prophet(_)), "a request to Prophet goes through a third node");
         // The relay times out first, which leaves it time to report that the request was never sent.
         let forward = Forward { address: address.to_owned(), timeout: timeout - timeout / 8, request };
-        match self.0.rpc.call_until(Channel::Client, via, Request::Forward(Box::new(forward)), end).await? {
+        match self.0.rpc.call_until(Channel::Client, via, Request::Forward(Box::new(forward)), cancel).await? {
             Response::NotForwarded => Err(CallError::NotSent),
             Response::NoResponse => Err(CallError::Lost),
             response => Ok(response),
@@ -147,9 +147,9 @@ impl RelayClient {
     }
 
     async fn search(self, address: String) {
-        let mut turn = self.0.env.rng().below(u16::MAX.into()) as usize;
-        while self.ping_round(&address, turn).await {
-            turn += RELAYS_PER_ROUND;
+        let mut offset = self.0.env.rng().below(u16::MAX.into()) as usize;
+        while self.ping_round(&address, offset).await {
+            offset += RELAYS_PER_ROUND;
         }
         if self
             .searches()
@@ -161,7 +161,7 @@ impl RelayClient {
     }
 
     /// Pings `address` directly and through relays. Returns whether the search should continue.
-    async fn ping_round(&self, address: &str, turn: usize) -> bool {
+    async fn ping_round(&self, address: &str, offset: usize) -> bool {
         let RelayClientInner { env, rpc, channel, .. } = &*self.0;
         let direct = async {
             if rpc
@@ -179,7 +179,7 @@ impl RelayClient {
         };
         let indirect = async {
             env.sleep(rpc.extend_timeout(DIRECT_PING_HEAD_START)).await;
-            let via = self.find_relay(address, turn).await;
+            let via = self.find_relay(address, offset).await;
             self.set_relay(address, via);
             env.sleep(PING_ROUND_INTERVAL).await;
         };
@@ -192,25 +192,25 @@ impl RelayClient {
     }
 
     /// Returns the first candidate relay through which `address` responds to a ping.
-    async fn find_relay(&self, address: &str, turn: usize) -> Option<String> {
-        let stores = self.candidates(address, turn);
+    async fn find_relay(&self, address: &str, offset: usize) -> Option<String> {
+        let stores = self.candidates(address, offset);
         let timeout = self.0.rpc.extend_timeout(RELAY_PING_TIMEOUT);
         let pings = stores.iter().map(|via| {
-            let end = self.0.env.sleep(timeout);
-            Box::pin(async move { self.call_via(via, address, Forwarded::Ping, timeout, end).await.map(|_| via) })
+            let cancel = self.0.env.sleep(timeout);
+            Box::pin(async move { self.call_via(via, address, Forwarded::Ping, timeout, cancel).await.map(|_| via) })
         });
         let pings = (!stores.is_empty()).then_some(pings)?;
         select_ok(pings).await.ok().map(|(via, _)| via.clone())
     }
 
     /// Returns the relays to ping in this round: the current one, and the next few other stores.
-    fn candidates(&self, address: &str, turn: usize) -> Vec<String> {
+    fn candidates(&self, address: &str, offset: usize) -> Vec<String> {
         let in_use = self.searches().get(address).and_then(|search| search.via.clone());
         let address_book = self.address_book();
         let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
         let is_other = |via: &&String| *via != address && !self.0.rpc.is_own(via) && Some(*via) != in_use.as_ref();
         let others: Vec<_> = stores.map(|store| &store.client_address).filter(is_other).collect();
-        let next = (0..others.len().min(RELAYS_PER_ROUND)).map(|nth| others[(turn + nth) % others.len()].clone());
+        let next = (0..others.len().min(RELAYS_PER_ROUND)).map(|nth| others[(offset + nth) % others.len()].clone());
         in_use.iter().cloned().chain(next).collect()
     }
 

@@ -54,8 +54,8 @@ impl Router {
 
     /// Fails if the etcd layer's range is reserved. Call this for client requests that use keys in that range.
     pub(crate) async fn require_unreserved(&self) -> Result<(), Error> {
-        let why = "the keys that begin with 17 bytes 0xff are reserved for the API of etcd";
-        if self.is_reserved().await? { Err(Error::denied(why)) } else { Ok(()) }
+        let reason = "the keys that begin with 17 bytes 0xff are reserved for the API of etcd";
+        if self.is_reserved().await? { Err(Error::denied(reason)) } else { Ok(()) }
     }
 
     /// Returns whether this node has already learned that the etcd layer's range is reserved.

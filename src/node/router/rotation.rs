@@ -30,14 +30,14 @@ impl ReplicaRotation {
         self.avoided_until.contains_key(&store)
     }
 
-    /// Returns the next replica for a request that has already made `tries` attempts.
-    pub fn next(&mut self, peers: &[Peer], tries: u32, now: Instant) -> Option<Peer> {
+    /// Returns the next replica for a request that has already made `attempts` attempts.
+    pub fn next(&mut self, peers: &[Peer], attempts: u32, now: Instant) -> Option<Peer> {
         self.counter = self.counter.wrapping_add(1);
         self.avoided_until.retain(|_, until| *until > now);
         let healthy: Vec<_> =
             peers.iter().copied().filter(|peer| !self.avoided_until.contains_key(&peer.store)).collect();
-        let asks_all = healthy.is_empty() || tries as usize >= AVOID_ROUNDS_MAX * peers.len();
-        let choice = if asks_all { peers } else { &healthy };
+        let includes_avoided = healthy.is_empty() || attempts as usize >= AVOID_ROUNDS_MAX * peers.len();
+        let choice = if includes_avoided { peers } else { &healthy };
         choice.get(self.counter.checked_rem(choice.len())?).copied()
     }
 }
@@ -56,12 +56,12 @@ mod tests {
         let mut rotation = ReplicaRotation::default();
         let now = Instant::default();
         rotation.avoid(StoreId(2), now);
-        let mut asked = |peers: &[Peer], tries, now| -> BTreeSet<_> {
-            (0..3).map(|_| rotation.next(peers, tries, now).unwrap().store.0).collect()
+        let mut chosen = |peers: &[Peer], attempts, now| -> BTreeSet<_> {
+            (0..3).map(|_| rotation.next(peers, attempts, now).unwrap().store.0).collect()
         };
-        assert_eq!(asked(&peers, 5, now), [1, 3].into());
-        assert_eq!(asked(&peers, 6, now), [1, 2, 3].into());
-        assert_eq!(asked(&peers[1..2], 0, now), [2].into());
-        assert_eq!(asked(&peers, 0, now + AVOID_DURATION), [1, 2, 3].into());
+        assert_eq!(chosen(&peers, 5, now), [1, 3].into());
+        assert_eq!(chosen(&peers, 6, now), [1, 2, 3].into());
+        assert_eq!(chosen(&peers[1..2], 0, now), [2].into());
+        assert_eq!(chosen(&peers, 0, now + AVOID_DURATION), [1, 2, 3].into());
     }
 }

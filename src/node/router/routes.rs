@@ -69,11 +69,11 @@ impl RouteCache {
 
     /// Returns all routes in key order. A leader whose term is unknown is omitted.
     pub fn all(&self) -> Vec<ShardRoute> {
-        let shown = |route: &Arc<ShardRoute>| {
+        let without_inferred_leader = |route: &Arc<ShardRoute>| {
             let leader = route.leader.filter(|_| !self.leaders_without_term.contains(&route.shard.id));
             ShardRoute { leader, ..ShardRoute::clone(route) }
         };
-        self.routes.values().map(shown).collect()
+        self.routes.values().map(without_inferred_leader).collect()
     }
 
     /// Returns the highest number of permanent quorum losses in any cached shard's epoch.
@@ -102,8 +102,8 @@ impl RouteCache {
         if self.overlapping(&route.shard.range).any(|known| is_newer_route(known, route) || known == route) {
             return false;
         }
-        let rivals: Vec<_> = self.overlapping(&route.shard.range).map(|rival| rival.shard.id).collect();
-        rivals.into_iter().for_each(|rival| self.forget(rival));
+        let overlapping: Vec<_> = self.overlapping(&route.shard.range).map(|other| other.shard.id).collect();
+        overlapping.into_iter().for_each(|other| self.forget(other));
         // The older route of the same shard may cover other keys.
         self.forget(route.shard.id);
         self.start_keys.insert(route.shard.id, route.shard.range.start.clone());

@@ -145,46 +145,46 @@ impl Rpc {
     ) -> Result<Response, CallError> {
         buggify!(Routing, "call-refused", return Err(CallError::NotSent));
         buggify!(Routing, "call-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
-        let answer = self.call_until(channel, address, request, async { self.env.sleep(timeout).await }).await;
+        let response = self.call_until(channel, address, request, async { self.env.sleep(timeout).await }).await;
         buggify!(Routing, "call-answer-lost", return Err(CallError::Lost));
-        buggify!(Routing, "call-answer-late", answer);
-        answer
+        buggify!(Routing, "call-answer-late", response);
+        response
     }
 
-    /// Makes a call like [`Self::call`], but times out when `end` resolves.
+    /// Makes a call like [`Self::call`], but times out when `cancel` resolves.
     pub(super) async fn call_until(
         &self,
         channel: Channel,
         address: &str,
         request: Request,
-        end: impl Future<Output = ()>,
+        cancel: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
         buggify!(Relay, "rpc-refused", return Err(CallError::NotSent));
         buggify!(Retries, "rpc-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
-        let end = pin!(end);
+        let cancel = pin!(cancel);
         if self.is_local(channel, address) {
-            let (reply, replied) = oneshot::channel();
+            let (reply, receiver) = oneshot::channel();
             self.local.try_send(LocalCall { request, reply }).map_err(|_| CallError::NotSent)?;
-            return match select(replied, end).await {
+            return match select(receiver, cancel).await {
                 Either::Left((Ok(response), _)) => Ok(response),
                 _ => Err(CallError::Lost),
             };
         }
         let allowed = self.network.allowed();
         // Check the final destination too, because a relay without an allow-list would forward to any address.
-        let is_detour_barred = matches!(&request, Request::Forward(forward) if !allowed.allows(&forward.address));
-        if !allowed.allows(address) || is_detour_barred {
+        let is_target_denied = matches!(&request, Request::Forward(forward) if !allowed.allows(&forward.address));
+        if !allowed.allows(address) || is_target_denied {
             return Err(CallError::NotSent);
         }
         let call = CallId(self.next_call_id.fetch_add(1, Ordering::Relaxed));
-        let (response_sender, answered) = oneshot::channel();
-        let open = PendingCall { channel, address: address.to_owned(), is_write: request.is_write(), response_sender };
-        self.lock().calls.insert(call, open);
-        let waiting = PendingCallGuard { rpc: self, channel, address, call };
+        let (response_sender, receiver) = oneshot::channel();
+        let pending_call = PendingCall { channel, address: address.to_owned(), is_write: request.is_write(), response_sender };
+        self.lock().calls.insert(call, pending_call);
+        let guard = PendingCallGuard { rpc: self, channel, address, call };
         self.network.send(channel, address, Body::Request { call, request });
-        match select(answered, end).await {
+        match select(receiver, cancel).await {
             Either::Left((Ok(result), _)) => result,
-            _ => Err(waiting.cancel()),
+            _ => Err(guard.cancel()),
         }
     }
 
@@ -205,15 +205,15 @@ impl Rpc {
 
     /// Returns the number of calls on `channel` that are waiting for a response.
     pub fn pending(&self, channel: Channel) -> usize {
-        self.lock().calls.values().filter(|open| open.channel == channel).count()
+        self.lock().calls.values().filter(|pending| pending.channel == channel).count()
     }
 
     /// Completes `call` with `response`. The response is ignored unless it came over the request's connection, because
     /// other nodes could guess the call id.
     pub fn on_response(&self, via: &ReplyPath, call: CallId, response: Response) {
         let ReplyPath::Dialled { channel, address } = via else { return };
-        let was_asked = self.lock().calls.get(&call).is_some_and(|open| open.goes_to(*channel, address));
-        if was_asked {
+        let is_same_connection = self.lock().calls.get(&call).is_some_and(|pending| pending.goes_to(*channel, address));
+        if is_same_connection {
             self.finish(call, Ok(response));
         }
     }
@@ -227,7 +227,7 @@ impl Rpc {
     /// sent `writes` stays pending: it was issued after the break, and must not get an unknown outcome.
     pub fn on_connection_lost(&self, channel: Channel, address: &str, writes: &SentWrites) {
         for call in self.calls_to(channel, address) {
-            let is_write = self.lock().calls.get(&call).is_some_and(|open| open.is_write);
+            let is_write = self.lock().calls.get(&call).is_some_and(|pending| pending.is_write);
             if !is_write || writes.may_contain(call) {
                 self.finish(call, Err(CallError::Lost));
             }
@@ -249,7 +249,7 @@ impl Rpc {
 
     fn calls_to(&self, channel: Channel, address: &str) -> Vec<CallId> {
         let pending = self.lock();
-        pending.calls.iter().filter(|(_, open)| open.goes_to(channel, address)).map(|(call, _)| *call).collect()
+        pending.calls.iter().filter(|(_, waiting)| waiting.goes_to(channel, address)).map(|(call, _)| *call).collect()
     }
 
     fn finish(&self, call: CallId, result: Result<Response, CallError>) {
@@ -316,14 +316,14 @@ mod tests {
         let rpc = rpc().await;
         let channel = Channel::Prophet;
         let dialled = |address: &str| ReplyPath::Dialled { channel, address: address.into() };
-        let answer = |batch| Response::DataDirVersion(Some(DataDirVersion { batch, ..DataDirVersion::default() }));
-        let answers = async {
+        let response = |batch| Response::DataDirVersion(Some(DataDirVersion { batch, ..DataDirVersion::default() }));
+        let responses = async {
             for (batch, via) in [(1, ReplyPath::Accepted(1)), (2, dialled("127.0.0.1:2")), (3, dialled("127.0.0.1:1"))]
             {
-                rpc.on_response(&via, CallId(1), answer(batch));
+                rpc.on_response(&via, CallId(1), response(batch));
             }
         };
         let call = rpc.call(channel, "127.0.0.1:1", Request::GetDataDirVersion, Duration::from_secs(10));
-        assert_eq!(join(call, answers).await.0, Ok(answer(3)));
+        assert_eq!(join(call, responses).await.0, Ok(response(3)));
     }
 }

@@ -162,8 +162,8 @@ impl Router {
         probe!(Reads, detail == ScanDetail::Keys, "a scan reads keys without their values");
         probe!(Reads, detail == ScanDetail::Count, "a scan counts keys without reading their values");
         let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_part: false };
-        let answer = self.send_with_origin(origin, op).await?;
-        match answer {
+        let response = self.send_with_origin(origin, op).await?;
+        match response {
             OpResult::Rows { rows, next } if detail != ScanDetail::Count => Ok(ScanPage::from_rows(rows, next)),
             OpResult::Counted { keys, next } if detail == ScanDetail::Count => {
                 Ok(ScanPage { rows: Vec::new(), count: keys, next })
@@ -211,13 +211,13 @@ impl PageCollector {
     /// Returns the range, row limit and byte limit for the next page, or `None` if the result is full or all ranges are
     /// read.
     pub fn next_request(&self) -> Option<(KeyRange, u32, u32)> {
-        let asked =
+        let range =
             self.unread_range.clone().filter(|_| self.rows.len() < self.rows_max && self.bytes < self.bytes_max)?;
-        planted!(ScanPastEnd if !self.rows.is_empty() && self.order == Order::Ascending, let asked = KeyRange { end: Vec::new(), ..asked });
+        planted!(ScanPastEnd if !self.rows.is_empty() && self.order == Order::Ascending, let range = KeyRange { end: Vec::new(), ..range });
         // Keep a minimum byte limit. With only a few bytes, a page would barely get past the rows of deleted keys.
         let bytes_left = (self.bytes_max - self.bytes).max(self.bytes_max / 16);
         let limit = |left: usize| u32::try_from(left).unwrap_or(u32::MAX);
-        Some((asked, limit(self.rows_max - self.rows.len()), limit(bytes_left)))
+        Some((range, limit(self.rows_max - self.rows.len()), limit(bytes_left)))
     }
 
     /// Appends the page that [`Self::next_request`] described. `next` is the position of the following page.
@@ -261,12 +261,12 @@ pub async fn collect_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, Optio
     bytes_max: usize,
     page: impl Fn(KeyRange, u32, u32) -> F,
 ) -> Result<ScanPage, Error> {
-    let mut join = PageCollector::new(ranges, order, rows_max, bytes_max);
-    while let Some((range, rows_max, bytes_max)) = join.next_request() {
+    let mut collector = PageCollector::new(ranges, order, rows_max, bytes_max);
+    while let Some((range, rows_max, bytes_max)) = collector.next_request() {
         let (rows, next) = page(range, rows_max, bytes_max).await?;
-        join.push(rows, next.as_deref());
+        collector.push(rows, next.as_deref());
     }
-    Ok(join.finish())
+    Ok(collector.finish())
 }
 
 #[cfg(test)]

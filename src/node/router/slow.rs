@@ -62,12 +62,12 @@ impl RetryState {
         }
     }
 
-    /// Returns the retry state for hedged attempts, which run in parallel with the current one. `why` describes its
+    /// Returns the retry state for hedged attempts, which run in parallel with the current one. `error` describes its
     /// delay.
-    pub fn hedged(&self, why: Error) -> RetryState {
+    pub fn hedged(&self, error: Error) -> RetryState {
         RetryState {
             retry_count: self.retry_count + 1,
-            last_error: Some(why),
+            last_error: Some(error),
             is_local: false,
             hedged: self.hedged + 1,
             ..*self
@@ -100,33 +100,33 @@ impl Router {
     pub(crate) fn slow_request_attempts(&self, key: &[u8], since: Instant) -> Option<SlowAttempts> {
         let (hash, state) = (xxh3_64(key), lock(&self.state));
         let found = state.slow_log.recent.iter().find(|(own, ended, _)| *own == hash && *ended >= since);
-        found.map(|(.., tries)| tries.clone())
+        found.map(|(.., attempts)| attempts.clone())
     }
 
     /// Logs the request if it was slow.
-    pub(super) fn log_if_slow(&self, op: &Op, tries: &RetryState) {
+    pub(super) fn log_if_slow(&self, op: &Op, retry_state: &RetryState) {
         let now = self.env.now();
-        let took = now.since(tries.started_at);
+        let took = now.since(retry_state.started_at);
         if took < self.slow_request_threshold {
             return;
         }
-        let (shard, term, unlogged) = {
+        let (shard, term, suppressed) = {
             let mut state = lock(&self.state);
             state.slow_log.recent.truncate(RECENT_SLOW_REQUESTS_MAX - 1);
-            state.slow_log.recent.push_front((xxh3_64(op.key()), now, tries.summary(now)));
+            state.slow_log.recent.push_front((xxh3_64(op.key()), now, retry_state.summary(now)));
             if now < state.slow_log.next_log_at {
                 state.slow_log.suppressed_count += 1;
                 return;
             }
             state.slow_log.next_log_at = now + SLOW_LOG_INTERVAL;
-            let unlogged = std::mem::take(&mut state.slow_log.suppressed_count);
+            let suppressed = std::mem::take(&mut state.slow_log.suppressed_count);
             let route = state.cache.find(op.key());
-            (route.map(|route| display(route.shard.id)), route.map(|route| route.term), unlogged)
+            (route.map(|route| display(route.shard.id)), route.map(|route| route.term), suppressed)
         };
         let kind = op.name();
-        let last_try = now.since(tries.last_attempt_at);
-        let RetryState { retry_count, last_error, .. } = tries;
-        let before = last_error.as_ref().map(Error::to_string).unwrap_or_default();
+        let last_try = now.since(retry_state.last_attempt_at);
+        let RetryState { retry_count, last_error, .. } = retry_state;
+        let last_error = last_error.as_ref().map(Error::to_string).unwrap_or_default();
         log::warn!(
             kind,
             shard,
@@ -134,8 +134,8 @@ impl Router {
             ?took,
             ?last_try,
             earlier_tries = retry_count,
-            before,
-            unlogged,
+            last_error,
+            suppressed,
             "a slow request"
         );
     }

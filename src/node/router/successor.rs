@@ -26,11 +26,11 @@ pub(super) struct LeaderQueryLimiter(BTreeMap<ShardId, Instant>);
 
 impl LeaderQueryLimiter {
     fn try_acquire(&mut self, shard: ShardId, now: Instant) -> bool {
-        let is_recent = |asked: &Instant| now.since(*asked) < LEADER_POLL_INTERVAL;
+        let is_recent = |queried_at: &Instant| now.since(*queried_at) < LEADER_POLL_INTERVAL;
         if self.0.get(&shard).is_some_and(is_recent) {
             return false;
         }
-        self.0.retain(|_, asked| is_recent(asked));
+        self.0.retain(|_, queried_at| is_recent(queried_at));
         self.0.insert(shard, now);
         true
     }
@@ -65,8 +65,8 @@ impl Router {
             let local = state.local_routes.get(&route.shard.id).filter(|local| local.term >= route.term);
             route.leader.or(local.and_then(|local| local.leader))
         };
-        for turn in 0.. {
-            self.query_leader(key, old, turn).await;
+        for attempt in 0.. {
+            self.query_leader(key, old, attempt).await;
             if leader().is_some_and(|leader| leader.store != old) {
                 return;
             }
@@ -81,7 +81,7 @@ impl Router {
 
     /// Sends a read to a replica that is not on `old`, which either serves it as leader or redirects to the leader.
     /// Prophet would learn of the new leader too late.
-    async fn query_leader(&self, key: &[u8], old: StoreId, turn: usize) -> Option<()> {
+    async fn query_leader(&self, key: &[u8], old: StoreId, attempt: usize) -> Option<()> {
         let route = {
             let mut state = lock(&self.state);
             let route = state.cache.find_before_arc(key)?.clone();
@@ -93,7 +93,7 @@ impl Router {
             (is_needed && state.leader_queries.try_acquire(route.shard.id, now)).then_some(route)?
         };
         let others: Vec<_> = route.shard.peers.iter().filter(|peer| peer.store != old).collect();
-        let peer = others[turn.checked_rem(others.len())?];
+        let peer = others[attempt.checked_rem(others.len())?];
         let address = self.address_book().stores.get(&peer.store)?.client_address.clone();
         let op = self.leader_only_read(key);
         let timeout = self.rpc.extend_timeout(LEADER_QUERY_TIMEOUT);

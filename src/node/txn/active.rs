@@ -45,7 +45,7 @@ impl ActiveAttempts {
         index: usize,
         primary_bytes_max: usize,
     ) -> LockOwner {
-        let (followed, _) = &keys[index];
+        let (preceding_key, _) = &keys[index];
         loop {
             self.last_number += 1;
             let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
@@ -53,8 +53,8 @@ impl ActiveAttempts {
             // The zero byte keeps the primary lock in the key's shard. Without it, a shard boundary at `count 2` would
             // separate the key `count` from its primary locks.
             let name = format!("\0!txn.{id}");
-            let kept = followed.len().min(primary_bytes_max.saturating_sub(name.len()));
-            let primary = Bytes::from([&followed[..kept], name.as_bytes()].concat());
+            let kept = preceding_key.len().min(primary_bytes_max.saturating_sub(name.len()));
+            let primary = Bytes::from([&preceding_key[..kept], name.as_bytes()].concat());
             if keys.iter().all(|(key, _)| *key != primary) {
                 break LockOwner { id, primary };
             }

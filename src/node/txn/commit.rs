@@ -46,10 +46,10 @@ impl TxnAttempt {
         self.keys.iter().filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary).map(|(key, _)| key)
     }
 
-    fn submit_cleanup(&mut self, end: AttemptCleanup) {
+    fn submit_cleanup(&mut self, cleanup: AttemptCleanup) {
         let owner = LockOwner { id: self.owner.id, primary: std::mem::take(&mut self.owner.primary) };
         // Sending fails only if the node is shutting down.
-        let _ = self.cleanup_sender.take().map(|ends| ends.send((owner, end)));
+        let _ = self.cleanup_sender.take().map(|sender| sender.send((owner, cleanup)));
     }
 }
 
@@ -178,7 +178,7 @@ impl Transactions {
         let store = self.router.store();
         let owner = lock(&self.active).issue(store, &[(key, ())], 0, primary_bytes_max);
         match self.router.send_txn_op(TxnOp::Commit(owner.clone(), program, Vec::new()), deadline).await {
-            Ok((TxnReply::Evaluated(ran), _)) if ran.conditions_held => Ok(CommitOutcome::Committed),
+            Ok((TxnReply::Evaluated(result), _)) if result.conditions_held => Ok(CommitOutcome::Committed),
             Ok((TxnReply::Evaluated(_) | TxnReply::Conflict | TxnReply::DoesNotFit, _)) => Ok(CommitOutcome::Aborted),
             Ok((TxnReply::Fenced(fence), _)) => {
                 self.advance_past_fence(fence);
@@ -187,7 +187,7 @@ impl Transactions {
             Ok(_) => Err(unexpected_reply()),
             // A committed swap advances the shard's revision, so that revision is at least `revision + 1`.
             Err(error) if error.is_unknown() => Ok(Box::pin(self.query_outcome(&owner, revision + 1, deadline)).await),
-            Err(failure) => Err(failure),
+            Err(error) => Err(error),
         }
     }
 
@@ -216,13 +216,13 @@ impl Transactions {
             return Ok(None);
         }
         match response?.0 {
-            TxnReply::Concluded(ran, settlements) => {
+            TxnReply::Concluded(result, settlements) => {
                 if starts_ttl(&settlements) {
                     self.await_secondaries(attempt, settlements, deadline).await;
                 } else {
                     attempt.submit_cleanup(AttemptCleanup::SettleBatched(settlements));
                 }
-                return Ok(Some(ran));
+                return Ok(Some(result));
             }
             TxnReply::Fenced(fence) => self.advance_past_fence(fence),
             TxnReply::Conflict | TxnReply::DoesNotFit => {}

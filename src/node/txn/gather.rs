@@ -114,8 +114,8 @@ impl Transactions {
         reading.bytes_max = reading.bytes_max.min(bytes_max);
         let has_time = wants_time && self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
         let op = if has_time { TxnOp::ReadWithTime } else { TxnOp::Read };
-        let seen = self.gather(&mut reading, op, |_, _| {}).await?.map_err(|_| unexpected_reply().mark_not_done())?;
-        Ok(UnlockedRead { seen, is_atomic: reading.requests_sent <= 1 })
+        let observed = self.gather(&mut reading, op, |_, _| {}).await?.map_err(|_| unexpected_reply().mark_not_done())?;
+        Ok(UnlockedRead { seen: observed, is_atomic: reading.requests_sent <= 1 })
     }
 
     /// Reads sorted keys atomically without locks, by reading them twice and comparing. One read suffices if a single
@@ -129,46 +129,46 @@ impl Transactions {
         let UnlockedRead { seen: first, is_atomic } =
             self.read_unlocked(keys, wants_time, usize::MAX, deadline).await?;
         buggify!(Transactions, "txn-second-read-late");
-        let mut is_moment = !first.iter().any(|seen| seen.is_in_doubt);
-        planted!(ReadOnce, return Ok(is_moment.then_some(first)));
-        if is_moment && !is_atomic {
+        let mut is_consistent = !first.iter().any(|observed| observed.is_in_doubt);
+        planted!(ReadOnce, return Ok(is_consistent.then_some(first)));
+        if is_consistent && !is_atomic {
             let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
             let second = self.read_unlocked(&again, false, usize::MAX, deadline).await?.seen;
             let is_same =
                 |(second, first): (&ObservedKey, &ObservedKey)| !second.is_in_doubt && second.is_unchanged_since(first);
-            is_moment = second.iter().zip(&first).all(is_same);
+            is_consistent = second.iter().zip(&first).all(is_same);
         }
-        Ok(is_moment.then_some(first))
+        Ok(is_consistent.then_some(first))
     }
 
     /// Locks and reads all keys like [`Self::lock_all`], for a transaction without a write id, which cannot be a retry.
     pub(super) async fn lock_all_without_id(
         &self,
-        wanted: LockPlan<'_>,
+        plan: LockPlan<'_>,
     ) -> Result<(LockedAttempt, Vec<ObservedKey>), Error> {
-        assert!(wanted.id.is_none(), "a transaction with an id may be a retry");
-        match self.lock_all(wanted).await? {
-            LockOutcome::Locked(taken, seen) => Ok((taken, seen)),
+        assert!(plan.id.is_none(), "a transaction with an id may be a retry");
+        match self.lock_all(plan).await? {
+            LockOutcome::Locked(locked, observed) => Ok((locked, observed)),
             LockOutcome::AlreadyExecuted(_) => Err(unexpected_reply()),
         }
     }
 
     /// Locks and reads all keys. After a conflict, releases the locks and takes them again in key order, waiting for
     /// each.
-    pub(super) async fn lock_all(&self, wanted: LockPlan<'_>) -> Result<LockOutcome, Error> {
-        let LockPlan { uses, id, mut waits_for_locks, deadline, .. } = wanted;
-        let mut yields = true;
+    pub(super) async fn lock_all(&self, plan: LockPlan<'_>) -> Result<LockOutcome, Error> {
+        let LockPlan { uses, id, mut waits_for_locks, deadline, .. } = plan;
+        let mut stops_on_stall = true;
         loop {
             let mut attempt = self.begin_attempt(uses, 0, self.limits.key_bytes_max);
             let primary = &attempt.owner.primary;
             let (before, after) = uses.split_at(uses.partition_point(|(key, _)| key < primary));
             let keys = [before, &[(primary.clone(), KeyUse::default())], after].concat();
             let (gathered, memory) =
-                self.try_to_lock(&mut attempt, &keys, LockPlan { waits_for_locks, ..wanted }, yields).await?;
+                self.try_to_lock(&mut attempt, &keys, LockPlan { waits_for_locks, ..plan }, stops_on_stall).await?;
             match gathered {
-                Ok(mut seen) => {
-                    attempt.revision = seen.remove(before.len()).revision;
-                    return Ok(LockOutcome::Locked(LockedAttempt { attempt, deadline, _memory: memory }, seen));
+                Ok(mut observed) => {
+                    attempt.revision = observed.remove(before.len()).revision;
+                    return Ok(LockOutcome::Locked(LockedAttempt { attempt, deadline, _memory: memory }, observed));
                 }
                 // Every written shard records a session's sequence number, but only the first stores the results. Retry
                 // in key order to reach that shard first.
@@ -177,9 +177,9 @@ impl Transactions {
                 {
                     waits_for_locks = true;
                 }
-                Err(GatherStop::Reply(TxnReply::Remembered(judged))) => {
+                Err(GatherStop::Reply(TxnReply::Remembered(recorded))) => {
                     return Ok(LockOutcome::AlreadyExecuted(EarlierResult {
-                        conditions_held: judged.is_done,
+                        conditions_held: recorded.is_done,
                         replay: None,
                     }));
                 }
@@ -199,7 +199,7 @@ impl Transactions {
                     Box::pin(self.stalls.wait_for_key(&key, self.lock_wait_deadline(deadline))).await?;
                     // Disable stall detection, since over very slow links every attempt would look stalled. Wait for
                     // locks, since the abandoned attempt's locks may not have been released yet.
-                    (yields, waits_for_locks) = (false, true);
+                    (stops_on_stall, waits_for_locks) = (false, true);
                 }
                 Err(_) => return Err(unexpected_reply().mark_not_done()),
             }
@@ -207,17 +207,17 @@ impl Transactions {
     }
 
     /// Locks and reads the keys in `others`, which lie outside the shard that commits on the fast path. Does not create
-    /// the primary lock, whose key sorts directly after `wanted.uses[index]`. Returns `None` if the keys could not be
+    /// the primary lock, whose key sorts directly after `plan.uses[index]`. Returns `None` if the keys could not be
     /// locked, as after a conflict.
     pub(super) async fn lock_secondary_keys(
         &self,
-        wanted: LockPlan<'_>,
+        plan: LockPlan<'_>,
         index: usize,
         others: &[(Bytes, KeyUse)],
     ) -> Result<Option<(LockedAttempt, Vec<ObservedKey>)>, Error> {
-        let mut attempt = self.begin_attempt(wanted.uses, index, self.limits.key_bytes_max);
-        let (gathered, memory) = self.try_to_lock(&mut attempt, others, wanted, true).await?;
-        Ok(gathered.ok().map(|seen| (LockedAttempt { attempt, deadline: wanted.deadline, _memory: memory }, seen)))
+        let mut attempt = self.begin_attempt(plan.uses, index, self.limits.key_bytes_max);
+        let (gathered, memory) = self.try_to_lock(&mut attempt, others, plan, true).await?;
+        Ok(gathered.ok().map(|observed| (LockedAttempt { attempt, deadline: plan.deadline, _memory: memory }, observed)))
     }
 
     /// Waits for the current lock holders of the transaction's keys, by queueing programs that write nothing. Waiting
@@ -244,22 +244,22 @@ impl Transactions {
     /// Sends one round of lock requests for `keys`. Returns the result, and the memory reserved for the values read.
     async fn try_to_lock(
         &self,
-        own: &mut TxnAttempt,
+        attempt: &mut TxnAttempt,
         keys: &[(Bytes, KeyUse)],
         LockPlan { uses, id, may_grow, waits_for_locks, deadline }: LockPlan<'_>,
-        yields: bool,
+        stops_on_stall: bool,
     ) -> Result<(GatherResult, Reservation), Error> {
         if self.stalls.has_down_shards() {
             Box::pin(self.stalls.wait_for_shards(uses, self.lock_wait_deadline(deadline))).await?;
         }
-        let owner = &own.owner;
-        own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
+        let owner = &attempt.owner;
+        attempt.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
         let mut locking = self.new_gather_state(
             keys,
             if waits_for_locks { 1 } else { CONCURRENT_SHARDS_MAX.get() },
             self.lock_wait_deadline(deadline),
         );
-        locking.stops_on_stall = yields;
+        locking.stops_on_stall = stops_on_stall;
         planted!(HoldOutOfOrder if waits_for_locks && owner.id.number % 2 == 1, locking.pending_ranges.make_contiguous().reverse());
         let op = |keys: Vec<(Bytes, KeyUse)>| {
             // Check a session's sequence number in every shard that may be written, since any of them may have recorded
@@ -270,12 +270,12 @@ impl Transactions {
             });
             TxnOp::Lock(LockRequest { owner: owner.clone(), keys, waits: waits_for_locks, write_id, may_grow })
         };
-        let mark_locked = |part: Range<usize>, is_asked| {
+        let mark_locked = |part: Range<usize>, is_requested| {
             invariant!(
-                !waits_for_locks || own.keys[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
+                !waits_for_locks || attempt.keys[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
                 "a try waits for a key while it may hold a later one"
             );
-            own.keys[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_asked)
+            attempt.keys[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
         };
         let gathered = self.gather(&mut locking, op, mark_locked).await.map_err(Error::mark_not_done)?;
         Ok((gathered, locking.memory))
@@ -325,37 +325,37 @@ impl Transactions {
         let mut stop = None;
         let mut running = None::<FuturesUnordered<_>>;
         loop {
-            let mut ask = |part: Range<usize>| {
+            let mut send = |part: Range<usize>| {
                 gathering.requests_sent += 1;
                 mark_locked(part.clone(), true);
                 let may_lock_others = part.start > 0 || gathering.concurrency > 1 && part.end < keys.len();
                 let watched = (gathering.stops_on_stall && may_lock_others).then(|| &keys[part.start].0);
                 self.send_unless_stalled(op(keys[part.clone()].to_vec()), watched, deadline)
-                    .map(|answer| (part, answer))
+                    .map(|response| (part, response))
             };
             let is_alone = running.is_none() && gathering.pending_ranges.len() <= 1;
             let mut parts = std::iter::from_fn(|| gathering.pending_ranges.pop_front().filter(|_| stop.is_none()));
             // Await a lone request directly: a `FuturesUnordered` would cost more than the request itself.
-            let (part, answer) = if is_alone {
+            let (part, response) = if is_alone {
                 let Some(part) = parts.next() else { break };
-                ask(part).await
+                send(part).await
             } else {
                 let running = running.get_or_insert_default();
-                running.extend(parts.take(gathering.concurrency - running.len()).map(ask));
-                let Some(answered) = running.next().await else { break };
-                answered
+                running.extend(parts.take(gathering.concurrency - running.len()).map(send));
+                let Some(completed) = running.next().await else { break };
+                completed
             };
-            let end = match answer {
-                Ok(Some((TxnReply::Observed(seen), _))) if (1..=part.len()).contains(&seen.len()) => {
-                    let rest = part.start + seen.len()..part.end;
+            let stop_reason = match response {
+                Ok(Some((TxnReply::Observed(observed), _))) if (1..=part.len()).contains(&observed.len()) => {
+                    let rest = part.start + observed.len()..part.end;
                     (!rest.is_empty()).then(|| gathering.pending_ranges.push_front(rest));
-                    bytes += seen.iter().map(ObservedKey::bytes).sum::<usize>();
+                    bytes += observed.iter().map(ObservedKey::bytes).sum::<usize>();
                     let counted = self.reserve_for_values(&mut gathering.memory, bytes, gathering.bytes_max);
                     all[part]
                         .iter_mut()
-                        .zip(seen)
+                        .zip(observed)
                         .filter(|_| counted.is_ok())
-                        .for_each(|(index, seen)| *index = Some(seen));
+                        .for_each(|(slot, observed)| *slot = Some(observed));
                     counted.err().map(Err)
                 }
                 Ok(Some((other, earlier))) => {
@@ -363,9 +363,9 @@ impl Transactions {
                     Some(Ok(Err(GatherStop::Reply(other))))
                 }
                 Ok(None) => Some(Ok(Err(GatherStop::Stalled(keys[part.start].0.clone())))),
-                Err(failure) => Some(Err(failure)),
+                Err(error) => Some(Err(error)),
             };
-            stop = stop.or(end);
+            stop = stop.or(stop_reason);
         }
         invariant!(stop.is_some() || all.iter().all(Option::is_some), "a transaction goes on without one of its keys");
         invariant!(
@@ -386,12 +386,12 @@ impl Transactions {
         deadline: Instant,
     ) -> Result<Option<(TxnReply, Attempts)>, Error> {
         let stalls = &self.stalls;
-        let answer = pin!(self.router.send_txn_op(op, deadline));
+        let response = pin!(self.router.send_txn_op(op, deadline));
         match watched {
-            None => answer.await.map(Some),
+            None => response.await.map(Some),
             Some(key) if stalls.is_down(key) => Ok(None),
-            Some(key) => match select(answer, pin!(stalls.wait_until_stalled(key, deadline))).await {
-                Either::Left((answer, _)) => answer.map(Some),
+            Some(key) => match select(response, pin!(stalls.wait_until_stalled(key, deadline))).await {
+                Either::Left((response, _)) => response.map(Some),
                 Either::Right(_) => Ok(None),
             },
         }

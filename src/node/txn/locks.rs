@@ -40,10 +40,10 @@ impl Transactions {
     /// measured from when [`HeldLocks::seen`] was read, so that a slow script does not extend a TTL that it copies.
     pub async fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
         let HeldLocks { locked, uses, seen, locked_at } = locks;
-        let passed = self.router.env().now().since(locked_at).as_millis() as u64;
+        let elapsed = self.router.env().now().since(locked_at).as_millis() as u64;
         let settlements = uses.into_iter().zip(seen.into_values()).map(|((key, key_use), seen)| {
             let change =
-                key_use.may_write.then(|| changes.remove(&key)).flatten().map(|change| change.after_elapsed(passed));
+                key_use.may_write.then(|| changes.remove(&key)).flatten().map(|change| change.after_elapsed(elapsed));
             (key, change.map(|change| Effect::of(seen.revision, change)))
         });
         let settlements = settlements.collect();

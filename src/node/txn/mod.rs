@@ -116,30 +116,30 @@ impl Transactions {
         &self,
         program: Program,
         id: Option<WriteId>,
-        length: CommitSizeLimit,
+        size_limit: CommitSizeLimit,
         check: impl FnOnce(&Program, &[(&Bytes, KeyUse)]) -> Result<(), Error>,
     ) -> Result<PreparedTxn, Error> {
-        let commit_bytes_max = length.bytes_max(self.router.entry_bytes_max());
+        let commit_bytes_max = size_limit.bytes_max(self.router.entry_bytes_max());
         let strategy = {
             let uses = program.sorted_uses();
             check(&program, &uses)?;
             let ends = uses.first().zip(uses.last());
             let committing_shard = || {
                 let shards = self.router.group_by_shard(&uses);
-                let may_be_any = !matches!(length, CommitSizeLimit::Large);
+                let may_be_any = !matches!(size_limit, CommitSizeLimit::Large);
                 match &shards[..] {
                     [] | [_] => None,
                     _ if may_be_any => Some(lock(&self.hot_keys).choose_commit_shard(&uses, &shards)),
                     [first, ..] => Some(first.clone()),
                 }
             };
-            let situation = StrategyInputs {
+            let inputs = StrategyInputs {
                 has_id: id.is_some(),
                 is_one_shard: ends.is_some_and(|((first, _), (last, _))| self.router.are_in_same_shard(first, last)),
                 committing_shard,
                 commit_bytes_max,
             };
-            CommitStrategy::choose(&program, &uses, situation)
+            CommitStrategy::choose(&program, &uses, inputs)
         };
         let in_one_shard = id.map(|id| id.keeping_results(true));
         Ok(PreparedTxn {
@@ -170,9 +170,9 @@ impl Transactions {
     /// Returns an error if `bytes` bytes of keys and values do not fit into one raft entry.
     pub fn check_write_size(&self, bytes: usize) -> Result<(), Error> {
         let max = self.router.entry_bytes_max();
-        let why =
+        let reason =
             || format!("a transaction has {bytes} bytes of keys and values; {max} are valid (raft.max-entry-bytes)");
-        if bytes as u64 > max { Err(Error::invalid(why())) } else { Ok(()) }
+        if bytes as u64 > max { Err(Error::invalid(reason())) } else { Ok(()) }
     }
 }
 

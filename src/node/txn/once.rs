@@ -30,31 +30,31 @@ impl Transactions {
 
     /// Attempts a program once, and returns the results of the steps that were executed. The list is empty after a
     /// conflict or a failed condition. `is_stepwise` selects [`TxnOp::RunSteps`].
-    pub async fn run_once(&self, run: PreparedTxn, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
-        let ran = match &run.strategy {
+    pub async fn run_once(&self, txn: PreparedTxn, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
+        let result = match &txn.strategy {
             CommitStrategy::OneShard => {
-                let op = match Arc::unwrap_or_clone(run.op) {
+                let op = match Arc::unwrap_or_clone(txn.op) {
                     TxnOp::Run(program, _) if is_stepwise => TxnOp::RunSteps(program),
                     op => op,
                 };
                 match self.router.send_txn_op(op, self.deadline()).await?.0 {
-                    TxnReply::Evaluated(ran) => ran,
+                    TxnReply::Evaluated(result) => result,
                     TxnReply::Conflict | TxnReply::DoesNotFit => return Ok(Vec::new()),
                     _ => return Err(unexpected_reply()),
                 }
             }
-            CommitStrategy::FastPath(own) if !is_stepwise => {
-                let uses = run.program().keys();
-                let may_grow = !run.program().only_removes();
-                let wanted = LockPlan {
+            CommitStrategy::FastPath(commit_range) if !is_stepwise => {
+                let uses = txn.program().keys();
+                let may_grow = !txn.program().only_removes();
+                let plan = LockPlan {
                     uses: &uses,
                     id: None,
                     may_grow,
                     waits_for_locks: false,
                     deadline: self.gather_deadline(),
                 };
-                match Box::pin(self.run_fast_path(&run, wanted, own, self.deadline())).await? {
-                    FastPathOutcome::Done(ran) => ran,
+                match Box::pin(self.run_fast_path(&txn, plan, commit_range, self.deadline())).await? {
+                    FastPathOutcome::Done(result) => result,
                     FastPathOutcome::Conflict => {
                         self.metrics.record_transaction_event("conflict");
                         return Ok(Vec::new());
@@ -64,7 +64,7 @@ impl Transactions {
             }
             CommitStrategy::FastPath(_) | CommitStrategy::ReadOnly | CommitStrategy::LockAll => return Ok(Vec::new()),
         };
-        if ran.conditions_held { ran.results.ok_or_else(unexpected_reply) } else { Ok(Vec::new()) }
+        if result.conditions_held { result.results.ok_or_else(unexpected_reply) } else { Ok(Vec::new()) }
     }
 
     fn gather_deadline(&self) -> Instant {

@@ -85,8 +85,8 @@ impl OverdueLocks {
     }
 
     /// Records whether a status query to `coordinator` got a response.
-    pub fn record_query(&mut self, coordinator: StoreId, is_answered: bool, now: Instant) {
-        match is_answered {
+    pub fn record_query(&mut self, coordinator: StoreId, has_responded: bool, now: Instant) {
+        match has_responded {
             true => self.failed_queries.remove(&coordinator),
             false => self.failed_queries.insert(coordinator, now),
         };
@@ -94,7 +94,7 @@ impl OverdueLocks {
 
     /// Returns whether the latest status query to `coordinator` got no response, and failed after `time`.
     pub fn is_unresponsive_since(&self, coordinator: StoreId, time: Instant) -> bool {
-        self.failed_queries.get(&coordinator).is_some_and(|ended| *ended > time)
+        self.failed_queries.get(&coordinator).is_some_and(|failed_at| *failed_at > time)
     }
 
     /// Returns the number of transactions being resolved.
@@ -134,7 +134,7 @@ mod tests {
         let at = |seconds| Instant::default() + Duration::from_secs(seconds);
         let mut overdue = OverdueLocks::default();
         let queue = overdue.queue(ResolverTarget::Coordinator(paused));
-        let _asking = queue.try_acquire_many(REQUESTS_PER_TARGET_MAX.get() as u32).unwrap();
+        let _permits = queue.try_acquire_many(REQUESTS_PER_TARGET_MAX.get() as u32).unwrap();
         assert_eq!(overdue.queue(ResolverTarget::Coordinator(paused)).available_permits(), 0);
         assert_eq!(
             overdue.queue(ResolverTarget::Coordinator(other)).available_permits(),

@@ -32,10 +32,10 @@ impl Transactions {
         if !lock(&self.overdue).begin_resolving(id, keys) {
             return None;
         }
-        let works = self.is_active_on_coordinator(id).await;
+        let is_active = self.is_active_on_coordinator(id).await;
         buggify!(Transactions, "txn-resolution-late");
-        probe!(Transactions, works, "a resolver spares a coordinator that works");
-        let is_committed = if works { None } else { self.resolve(&owner).await };
+        probe!(Transactions, is_active, "a resolver spares a coordinator that works");
+        let is_committed = if is_active { None } else { self.resolve(&owner).await };
         lock(&self.overdue).end_resolving(id);
         is_committed
     }

@@ -38,75 +38,75 @@ pub(super) enum FastPathOutcome {
 
 impl Transactions {
     /// Runs a program. If it has an id, a retry of the request has no further effect and returns the same results.
-    pub async fn run(&self, run: &PreparedTxn) -> Result<ProgramResult, Error> {
+    pub async fn run(&self, txn: &PreparedTxn) -> Result<ProgramResult, Error> {
         let deadline = self.deadline();
-        if run.strategy != CommitStrategy::OneShard {
-            return Box::pin(self.run_multi_command(run, None, deadline)).await;
+        if txn.strategy != CommitStrategy::OneShard {
+            return Box::pin(self.run_multi_command(txn, None, deadline)).await;
         }
-        match self.router.send_txn_op(run.op.clone(), deadline).await? {
-            (TxnReply::Evaluated(ran), _) => Ok(ran),
-            tried => Box::pin(self.run_multi_command(run, Some(tried), deadline)).await,
+        match self.router.send_txn_op(txn.op.clone(), deadline).await? {
+            (TxnReply::Evaluated(result), _) => Ok(result),
+            first_response => Box::pin(self.run_multi_command(txn, Some(first_response), deadline)).await,
         }
     }
 
     /// Runs a program like [`Self::run`]. If a full disk rejects the program, retries it using the disk's reserved
     /// space.
-    pub async fn run_with_disk_reserve(&self, run: &PreparedTxn) -> Result<ProgramResult, Error> {
-        match self.run(run).await {
+    pub async fn run_with_disk_reserve(&self, txn: &PreparedTxn) -> Result<ProgramResult, Error> {
+        match self.run(txn).await {
             Err(error) if error.is_transient() && matches!(error.cause(), Cause::DiskFull { .. }) => {
-                Box::pin(self.run(&run.using_disk_reserve())).await
+                Box::pin(self.run(&txn.using_disk_reserve())).await
             }
             result => result,
         }
     }
 
-    /// Runs a program that needs more than one command. If the program was first sent as a single command, `tried` is
+    /// Runs a program that needs more than one command. If the program was first sent as a single command, `first_response` is
     /// the response to that.
     async fn run_multi_command(
         &self,
-        run: &PreparedTxn,
-        tried: Option<(TxnReply, Attempts)>,
+        txn: &PreparedTxn,
+        first_response: Option<(TxnReply, Attempts)>,
         deadline: Instant,
     ) -> Result<ProgramResult, Error> {
-        let program = run.program();
+        let program = txn.program();
         let uses = program.keys();
-        let Some(place_of_id) = Program::id_key_index(&uses) else {
+        let Some(id_index) = Program::id_key_index(&uses) else {
             let keys: Vec<_> = uses.into_iter().map(|(key, key_use)| (key, key_use.needs_value)).collect();
-            let seen = Box::pin(self.read_atomically(&keys, false)).await?;
-            return Ok(self.evaluate(program, &keys, &seen)?.0);
+            let observed = Box::pin(self.read_atomically(&keys, false)).await?;
+            return Ok(self.evaluate(program, &keys, &observed)?.0);
         };
         let may_grow =
-            !run.uses_disk_reserve && (run.id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes());
-        let id = run.id.map(|id| (place_of_id, id));
-        let mut wanted = LockPlan { uses: &uses, id, may_grow, waits_for_locks: false, deadline };
+            !txn.uses_disk_reserve && (txn.id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes());
+        let id = txn.id.map(|id| (id_index, id));
+        let mut plan = LockPlan { uses: &uses, id, may_grow, waits_for_locks: false, deadline };
         let mut attempts = Attempts::default();
-        if let Some(tried) = tried {
-            let (answer @ (TxnReply::Conflict | TxnReply::DoesNotFit), earlier) = tried else {
+        if let Some(first_response) = first_response {
+            let (reply @ (TxnReply::Conflict | TxnReply::DoesNotFit), earlier) = first_response else {
                 return Err(unexpected_reply());
             };
             attempts = earlier;
-            wanted.waits_for_locks = answer == TxnReply::Conflict;
-        } else if let CommitStrategy::FastPath(own) = &run.strategy {
-            let mut tried = self.run_fast_path(run, wanted, own, deadline).await?;
-            if let FastPathOutcome::Conflict = tried {
+            plan.waits_for_locks = reply == TxnReply::Conflict;
+        } else if let CommitStrategy::FastPath(commit_range) = &txn.strategy {
+            let mut outcome = self.run_fast_path(txn, plan, commit_range, deadline).await?;
+            if let FastPathOutcome::Conflict = outcome {
                 self.metrics.record_transaction_event("conflict");
-                Box::pin(self.wait_for_lock_owners(wanted)).await;
-                tried = self.run_fast_path(run, wanted, own, deadline).await?;
+                Box::pin(self.wait_for_lock_owners(plan)).await;
+                outcome = self.run_fast_path(txn, plan, commit_range, deadline).await?;
                 probe!(
                     Transactions,
-                    matches!(tried, FastPathOutcome::Done(_)),
+                    matches!(outcome, FastPathOutcome::Done(_)),
                     "a transaction commits after the holders of its keys"
                 );
             }
-            if let FastPathOutcome::Done(ran) = tried {
-                return Ok(ran);
+            if let FastPathOutcome::Done(result) = outcome {
+                return Ok(result);
             }
             probe!(Transactions, "a transaction that one of its shards cannot commit holds all its keys");
             // Wait for locks from the start: the failed attempt's own locks may not have been released yet.
-            wanted.waits_for_locks = true;
-            planted!(SecondTryNoWait, wanted.waits_for_locks = false);
+            plan.waits_for_locks = true;
+            planted!(SecondTryNoWait, plan.waits_for_locks = false);
         }
-        let result = Box::pin(self.run_two_phase(run, wanted, &mut attempts)).await;
+        let result = Box::pin(self.run_two_phase(txn, plan, &mut attempts)).await;
         result.map_err(|error| error.after_attempts(attempts))
     }
 
@@ -120,49 +120,49 @@ impl Transactions {
         }
     }
 
-    /// Runs the fast path: locks all keys outside the index range `own`, then sends one command to the shard of the
-    /// keys in `own`, which evaluates and commits the program. This saves the lock request to that shard. `deadline`
+    /// Runs the fast path: locks all keys outside the index range `commit_range`, then sends one command to the shard of the
+    /// keys in `commit_range`, which evaluates and commits the program. This saves the lock request to that shard. `deadline`
     /// applies to the commit command.
     pub(super) async fn run_fast_path(
         &self,
-        run: &PreparedTxn,
-        wanted: LockPlan<'_>,
-        own: &Range<usize>,
+        txn: &PreparedTxn,
+        plan: LockPlan<'_>,
+        commit_range: &Range<usize>,
         deadline: Instant,
     ) -> Result<FastPathOutcome, Error> {
-        let program = run.program();
-        let others = [&wanted.uses[..own.start], &wanted.uses[own.end..]].concat();
-        let Some((taken, seen)) = self.lock_secondary_keys(wanted, own.start, &others).await? else {
+        let program = txn.program();
+        let others = [&plan.uses[..commit_range.start], &plan.uses[commit_range.end..]].concat();
+        let Some((secondary, observed)) = self.lock_secondary_keys(plan, commit_range.start, &others).await? else {
             return Ok(FastPathOutcome::Conflict);
         };
-        let found_bytes = seen.iter().map(ObservedKey::bytes).sum();
-        if !fits_fast_path(program, wanted.uses, found_bytes, run.commit_bytes_max) {
+        let found_bytes = observed.iter().map(ObservedKey::bytes).sum();
+        if !fits_fast_path(program, plan.uses, found_bytes, txn.commit_bytes_max) {
             return Ok(FastPathOutcome::TooLong);
         }
         buggify!(Transactions, "txn-commit-late");
-        let locked = others.into_iter().map(|(key, _)| key).zip(seen).collect();
+        let locked = others.into_iter().map(|(key, _)| key).zip(observed).collect();
         let mut program = program.clone();
-        program.deduct_wait(self.millis_since_prepared(run));
-        let ran = self.send_commit(taken.attempt, program, locked, deadline).await?;
-        probe!(Transactions, ran.is_some() && own.start > 0, "the shard of a later, hot key commits a transaction");
-        Ok(ran.map_or(FastPathOutcome::Conflict, FastPathOutcome::Done))
+        program.deduct_wait(self.millis_since_prepared(txn));
+        let result = self.send_commit(secondary.attempt, program, locked, deadline).await?;
+        probe!(Transactions, result.is_some() && commit_range.start > 0, "the shard of a later, hot key commits a transaction");
+        Ok(result.map_or(FastPathOutcome::Conflict, FastPathOutcome::Done))
     }
 
-    fn millis_since_prepared(&self, run: &PreparedTxn) -> u64 {
-        self.router.env().now().since(run.prepared_at).as_millis() as u64
+    fn millis_since_prepared(&self, txn: &PreparedTxn) -> u64 {
+        self.router.env().now().since(txn.prepared_at).as_millis() as u64
     }
 
     /// Runs two-phase commit: locks all of the program's keys, evaluates it on this node, and commits.
     async fn run_two_phase(
         &self,
-        run: &PreparedTxn,
-        wanted: LockPlan<'_>,
+        txn: &PreparedTxn,
+        plan: LockPlan<'_>,
         attempts: &mut Attempts,
     ) -> Result<ProgramResult, Error> {
-        let program = run.program();
+        let program = txn.program();
         loop {
-            let (taken, seen) = match self.lock_all(wanted).await? {
-                LockOutcome::Locked(taken, seen) => (taken, seen),
+            let (locked, observed) = match self.lock_all(plan).await? {
+                LockOutcome::Locked(locked, observed) => (locked, observed),
                 LockOutcome::AlreadyExecuted(EarlierResult { conditions_held, replay }) => {
                     return Ok(ProgramResult {
                         conditions_held,
@@ -170,14 +170,14 @@ impl Transactions {
                     });
                 }
             };
-            let (ran, slots) = match self.evaluate(program, wanted.uses, &seen) {
+            let (result, slots) = match self.evaluate(program, plan.uses, &observed) {
                 Ok(evaluated) => evaluated,
                 // The error reveals the values read, so return it only after confirming that the locks were still held.
-                Err(wrong) => {
-                    return Box::pin(self.commit_or_fail(taken, unlock_only(wanted.uses))).await.and(Err(wrong));
+                Err(error) => {
+                    return Box::pin(self.commit_or_fail(locked, unlock_only(plan.uses))).await.and(Err(error));
                 }
             };
-            let waited = self.millis_since_prepared(run);
+            let waited = self.millis_since_prepared(txn);
             let settlements = slots.into_iter().enumerate().map(|(index, mut slot)| {
                 if let Some(change) = &mut slot.change {
                     change.deduct_wait(waited);
@@ -186,25 +186,25 @@ impl Transactions {
                 // requests with lower numbers.
                 let is_wanted =
                     |(of, id): &(usize, WriteId)| *of == index || !id.is_kept_in_row() && slot.change.is_some();
-                let id = wanted.id.filter(is_wanted);
+                let id = plan.id.filter(is_wanted);
                 let is_changed = slot.change.is_some() || id.is_some();
                 let retry_record =
-                    id.map_or(RetryRecord::Nothing, |(_, id)| RetryRecord::Branch(id, ran.conditions_held));
+                    id.map_or(RetryRecord::Nothing, |(_, id)| RetryRecord::Branch(id, result.conditions_held));
                 (
                     slot.key,
                     is_changed.then_some(Effect { version: slot.next_version, change: slot.change, retry_record }),
                 )
             });
             let mut settlements: Settlements = settlements.collect();
-            if let Some((index, id)) = wanted.id
-                && let Some(replay) = self.replay_if_fits(&settlements, program, &ran)
+            if let Some((index, id)) = plan.id
+                && let Some(replay) = self.replay_if_fits(&settlements, program, &result)
                 && let Some(effect) = &mut settlements[index].1
             {
-                effect.retry_record = RetryRecord::Results(id, ran.conditions_held, replay);
+                effect.retry_record = RetryRecord::Results(id, result.conditions_held, replay);
             }
-            match self.decide(taken, settlements).await? {
-                CommitOutcome::Committed => return Ok(ran),
-                CommitOutcome::Unknown if wanted.id.is_none() => return Err(lost_commit_error()),
+            match self.decide(locked, settlements).await? {
+                CommitOutcome::Committed => return Ok(result),
+                CommitOutcome::Unknown if plan.id.is_none() => return Err(lost_commit_error()),
                 CommitOutcome::Unknown => attempts.record(true),
                 CommitOutcome::Aborted => probe!(Transactions, "a transaction that was aborted begins again"),
             }
@@ -213,8 +213,8 @@ impl Transactions {
 
     /// Returns the results to store with `settlements` for retries, or `None` if there are none or they would make the
     /// `Decide` command too large for a raft entry.
-    fn replay_if_fits(&self, settlements: &Settlements, program: &Program, ran: &ProgramResult) -> Option<Replay> {
-        let replay = Replay::new(program, ran)?;
+    fn replay_if_fits(&self, settlements: &Settlements, program: &Program, result: &ProgramResult) -> Option<Replay> {
+        let replay = Replay::new(program, result)?;
         let bytes = encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + DECIDE_OVERHEAD_BYTES;
         (bytes as u64 <= self.router.entry_bytes_max()).then_some(replay)
     }
@@ -223,37 +223,37 @@ impl Transactions {
         &self,
         program: &Program,
         keys: &[(Bytes, T)],
-        seen: &[ObservedKey],
+        observed: &[ObservedKey],
     ) -> Result<(ProgramResult, Vec<Slot>), Error> {
-        let mut slots: Vec<_> = keys.iter().zip(seen).map(|((key, _), seen)| seen.slot(key)).collect();
-        let ran = program.evaluate(&mut slots, self.limits.value_bytes_max as u64).map_err(Error::invalid)?;
-        Ok((ran, slots))
+        let mut slots: Vec<_> = keys.iter().zip(observed).map(|((key, _), observed)| observed.slot(key)).collect();
+        let result = program.evaluate(&mut slots, self.limits.value_bytes_max as u64).map_err(Error::invalid)?;
+        Ok((result, slots))
     }
 
     /// Reads sorted keys atomically. Falls back to locking them if they change during the lock-free read. `wants_time`
     /// requests [`ObservedKey::unix_time`].
     pub async fn read_atomically(&self, keys: &[(Bytes, bool)], wants_time: bool) -> Result<Vec<ObservedKey>, Error> {
         let deadline = self.deadline();
-        if let Some(seen) = self.read_optimistically(keys, wants_time, deadline).await? {
-            return Ok(seen);
+        if let Some(observed) = self.read_optimistically(keys, wants_time, deadline).await? {
+            return Ok(observed);
         }
         probe!(Transactions, "a transaction that only reads takes holds");
         let read =
             |(key, needs_value): &(Bytes, bool)| (key.clone(), KeyUse { may_write: false, needs_value: *needs_value });
         let uses: Vec<_> = keys.iter().map(read).collect();
         loop {
-            let wanted = LockPlan { uses: &uses, id: None, may_grow: false, waits_for_locks: false, deadline };
-            let (taken, seen) = Box::pin(self.lock_all_without_id(wanted)).await?;
+            let plan = LockPlan { uses: &uses, id: None, may_grow: false, waits_for_locks: false, deadline };
+            let (locked, observed) = Box::pin(self.lock_all_without_id(plan)).await?;
             if let CommitOutcome::Committed =
-                self.decide(taken, unlock_only(keys)).await.map_err(Error::mark_not_done)?
+                self.decide(locked, unlock_only(keys)).await.map_err(Error::mark_not_done)?
             {
-                return Ok(seen);
+                return Ok(observed);
             }
         }
     }
 
     /// Checks the sizes of the writes, and commits an attempt that has locked all its keys.
-    async fn decide(&self, taken: LockedAttempt, settlements: Settlements) -> Result<CommitOutcome, Error> {
+    async fn decide(&self, locked: LockedAttempt, settlements: Settlements) -> Result<CommitOutcome, Error> {
         let mut bytes = 0;
         for (key, effect) in &settlements {
             self.check_value_size(effect.as_ref().and_then(|effect| effect.change.as_ref()).map_or(0, Change::bytes))?;
@@ -261,20 +261,20 @@ impl Transactions {
         }
         self.check_write_size(bytes)?;
         buggify!(Transactions, "txn-decision-late");
-        self.send_decision(taken.attempt, settlements, taken.deadline).await
+        self.send_decision(locked.attempt, settlements, locked.deadline).await
     }
 
     /// Commits like [`Self::decide`], but reports an abort as an error. Used for transactions that are not retried.
-    pub(super) async fn commit_or_fail(&self, taken: LockedAttempt, settlements: Settlements) -> Result<(), Error> {
+    pub(super) async fn commit_or_fail(&self, locked: LockedAttempt, settlements: Settlements) -> Result<(), Error> {
         let is_read = settlements.iter().all(|(_, effect)| effect.is_none());
-        let result = self.decide(taken, settlements).await.and_then(|decision| match decision {
+        let result = self.decide(locked, settlements).await.and_then(|decision| match decision {
             CommitOutcome::Committed => Ok(()),
             CommitOutcome::Aborted => {
                 Err(Error::new(Cause::Contended, "the transaction took too long, and was aborted"))
             }
             CommitOutcome::Unknown => Err(lost_commit_error()),
         });
-        result.map_err(|failure| if is_read { failure.mark_not_done() } else { failure })
+        result.map_err(|error| if is_read { error.mark_not_done() } else { error })
     }
 }
 

@@ -96,39 +96,39 @@ impl Settler {
     /// running.
     pub fn cleanup_sender(self: &Arc<Self>) -> CleanupSender {
         let mut known = lock(&self.cleanup_sender);
-        known.as_ref().and_then(|ends| ends.upgrade()).unwrap_or_else(|| {
-            let ((ends, mut ended), settler) = (mpsc::unbounded_channel(), self.clone());
-            *known = Some(ends.downgrade());
+        known.as_ref().and_then(|sender| sender.upgrade()).unwrap_or_else(|| {
+            let ((sender, mut receiver), settler) = (mpsc::unbounded_channel(), self.clone());
+            *known = Some(sender.downgrade());
             self.router.env().spawn("ends of transactions", async move {
-                while let Some((owner, end)) = ended.recv().await {
-                    settler.start_cleanup(owner, end);
+                while let Some((owner, cleanup)) = receiver.recv().await {
+                    settler.start_cleanup(owner, cleanup);
                 }
             });
-            ends
+            sender
         })
     }
 
-    fn start_cleanup(self: &Arc<Self>, owner: LockOwner, end: AttemptCleanup) {
-        let is_shared = |keys: &Settlements| {
+    fn start_cleanup(self: &Arc<Self>, owner: LockOwner, cleanup: AttemptCleanup) {
+        let is_one_shard = |keys: &Settlements| {
             keys.first()
                 .zip(keys.last())
                 .is_some_and(|((first, _), (last, _))| self.router.are_in_same_shard(first, last))
         };
-        match end {
-            AttemptCleanup::SettleBatched(keys) if is_shared(&keys) => {
-                let mut short = lock(&self.pending_settlements);
-                short.push((keys[0].0.clone(), (owner, keys)));
-                if short.len() == 1 {
+        match cleanup {
+            AttemptCleanup::SettleBatched(keys) if is_one_shard(&keys) => {
+                let mut pending = lock(&self.pending_settlements);
+                pending.push((keys[0].0.clone(), (owner, keys)));
+                if pending.len() == 1 {
                     self.router.env().spawn("end of a transaction", self.clone().settle_pending());
                 }
             }
-            end => self.router.env().spawn("end of a transaction", self.clone().clean_up(owner, end)),
+            cleanup => self.router.env().spawn("end of a transaction", self.clone().clean_up(owner, cleanup)),
         }
     }
 
-    async fn clean_up(self: Arc<Self>, owner: LockOwner, end: AttemptCleanup) {
+    async fn clean_up(self: Arc<Self>, owner: LockOwner, cleanup: AttemptCleanup) {
         // Ignore errors: the leaders of the locked keys will resolve the transaction.
-        let _ = match end {
+        let _ = match cleanup {
             AttemptCleanup::Release(keys) => self.settle(owner.id, unlock_only(keys)).await,
             AttemptCleanup::Resolve(keys) => self.resolve(&owner, keys).await.map(drop),
             AttemptCleanup::Settle(keys, has_primary) => self.finish(&owner, keys, has_primary).await,
@@ -152,19 +152,19 @@ impl Settler {
         let mut all = std::mem::take(&mut *lock(&self.pending_settlements));
         all.sort_by(|(a, _), (b, _)| a.cmp(b));
         let shards = self.router.group_by_shard(&all);
-        let mut all = all.into_iter().map(|(_, short)| short);
+        let mut all = all.into_iter().map(|(_, txn)| txn);
         let bytes_max = SETTLE_BATCH_BYTES_MAX.get().min(self.router.entry_bytes_max() / 2) as usize;
         let commands =
             shards.into_iter().flat_map(|shard| split_into_batches(all.by_ref().take(shard.len()), bytes_max));
-        stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |shared| self.settle_batch(shared)).await;
+        stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |batch| self.settle_batch(batch)).await;
     }
 
-    async fn settle_batch(&self, shared: Vec<(LockOwner, Settlements)>) {
-        probe!(Transactions, shared.len() > 1, "several transactions are settled by one command");
-        let numbers: Vec<_> = shared.iter().map(|(owner, _)| owner.id.number).collect();
-        let mut keys = Vec::with_capacity(shared.len());
-        let mut primaries = Vec::with_capacity(shared.len());
-        for (LockOwner { id, primary }, settlements) in shared {
+    async fn settle_batch(&self, batch: Vec<(LockOwner, Settlements)>) {
+        probe!(Transactions, batch.len() > 1, "several transactions are settled by one command");
+        let numbers: Vec<_> = batch.iter().map(|(owner, _)| owner.id.number).collect();
+        let mut keys = Vec::with_capacity(batch.len());
+        let mut primaries = Vec::with_capacity(batch.len());
+        for (LockOwner { id, primary }, settlements) in batch {
             primaries.extend(has_effects(&settlements).then_some((primary, id)));
             keys.extend(settlements.into_iter().map(|(key, effect)| (key, (id, effect))));
         }
@@ -310,8 +310,8 @@ mod tests {
     #[test]
     fn batches_hold_whole_transactions_within_the_size_limit() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        let short = |bytes| (LockOwner { id, primary: Bytes::new() }, unlock_only([vec![0; bytes].into()]));
-        let commands = split_into_batches([400, 400, 400, 2000, 10, 10].map(short).into_iter(), 1000);
+        let txn = |bytes| (LockOwner { id, primary: Bytes::new() }, unlock_only([vec![0; bytes].into()]));
+        let commands = split_into_batches([400, 400, 400, 2000, 10, 10].map(txn).into_iter(), 1000);
         assert_eq!(commands.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
     }
 }

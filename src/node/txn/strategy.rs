@@ -70,20 +70,20 @@ impl CommitStrategy {
     pub fn choose<K: AsRef<[u8]>>(
         program: &Program,
         uses: &[(K, KeyUse)],
-        situation: StrategyInputs<impl FnOnce() -> Option<Range<usize>>>,
+        inputs: StrategyInputs<impl FnOnce() -> Option<Range<usize>>>,
     ) -> CommitStrategy {
         if Program::id_key_index(uses).is_none() {
             return CommitStrategy::ReadOnly;
         }
-        if situation.is_one_shard {
+        if inputs.is_one_shard {
             return CommitStrategy::OneShard;
         }
         // A program with a write id uses two-phase commit, because every request of that protocol can safely be
         // retried, as the id promises.
-        if situation.has_id || program.may_copy() || !fits_fast_path(program, uses, 0, situation.commit_bytes_max) {
+        if inputs.has_id || program.may_copy() || !fits_fast_path(program, uses, 0, inputs.commit_bytes_max) {
             return CommitStrategy::LockAll;
         }
-        (situation.committing_shard)().map_or(CommitStrategy::LockAll, CommitStrategy::FastPath)
+        (inputs.committing_shard)().map_or(CommitStrategy::LockAll, CommitStrategy::FastPath)
     }
 }
 
@@ -108,13 +108,13 @@ mod tests {
     fn choose(then: Vec<Step>, has_id: bool, committing_shard: Option<Range<usize>>) -> CommitStrategy {
         let program = Program { conditions: Vec::new(), then, otherwise: Vec::new() };
         let is_one_shard = committing_shard.is_none();
-        let situation = StrategyInputs {
+        let inputs = StrategyInputs {
             has_id,
             is_one_shard,
             committing_shard: || committing_shard,
             commit_bytes_max: CommitSizeLimit::Small.bytes_max(8 << 20),
         };
-        CommitStrategy::choose(&program, &program.keys(), situation)
+        CommitStrategy::choose(&program, &program.keys(), inputs)
     }
 
     #[test]

@@ -139,25 +139,25 @@ impl AbridgedToken {
         ))
     }
 
-    /// Reconstructs the spans of `token`. `now` holds the current revision of each shard, for the keys that the user
+    /// Reconstructs the spans of `token`. `current` holds the current revision of each shard, for the keys that the user
     /// may read.
-    pub(super) fn expand(&self, token: &Token, now: &[Span]) -> Spans {
-        let mut present = Spans::default();
-        present.set(&token.start, &token.end, Some(UNWATCHED_REVISION));
-        for Span { range, revision } in now {
-            present.set(&range.start, &range.end, Some(*revision));
+    pub(super) fn expand(&self, token: &Token, current: &[Span]) -> Spans {
+        let mut current_spans = Spans::default();
+        current_spans.set(&token.start, &token.end, Some(UNWATCHED_REVISION));
+        for Span { range, revision } in current {
+            current_spans.set(&range.start, &range.end, Some(*revision));
         }
         let mut spans = Spans::default();
         spans.set(&token.start, &token.end, Some(LOST_REVISION));
         let mut digests = self.digests.iter().copied().map(u64::from_le_bytes);
         let mut revision = 0_u64;
-        for (ends, difference) in self.find_boundaries(token, now).windows(2).zip(&self.revisions) {
+        for (ends, difference) in self.find_boundaries(token, current).windows(2).zip(&self.revisions) {
             revision = revision.wrapping_add_signed(*difference);
             let expected = if revision == DIGESTED_REVISION { digests.next() } else { None };
             let [Some(start), Some(end)] = *ends else { continue };
             match revision {
-                DIGESTED_REVISION if expected == Some(digest(present.within(start, end))) => {
-                    present.within(start, end).for_each(|(start, end, own)| spans.set(start, end, own));
+                DIGESTED_REVISION if expected == Some(digest(current_spans.within(start, end))) => {
+                    current_spans.within(start, end).for_each(|(start, end, position)| spans.set(start, end, position));
                 }
                 UNLISTED_REVISION if token.is_listing => spans.set(start, end, None),
                 DIGESTED_REVISION | UNLISTED_REVISION => {}
@@ -166,16 +166,16 @@ impl AbridgedToken {
         }
         // Mark the unreadable ranges as unwatched only if the user's permissions are unchanged. Otherwise some of those
         // keys may have been watched, so they keep their position and must pass the permission check.
-        if self.unwatched == digest(unwatched(&present, &token.start, &token.end)) {
-            unwatched(&present, &token.start, &token.end).for_each(|(start, end, own)| spans.set(start, end, own));
+        if self.unwatched == digest(unwatched(&current_spans, &token.start, &token.end)) {
+            unwatched(&current_spans, &token.start, &token.end).for_each(|(start, end, position)| spans.set(start, end, position));
         }
         spans
     }
 
     /// Resolves the fingerprints to keys: returns the start of each group, followed by the end of the last one. A
     /// boundary that a merge has removed is `None`.
-    fn find_boundaries<'a>(&'a self, token: &'a Token, now: &'a [Span]) -> Vec<Option<&'a [u8]>> {
-        let known = now.iter().flat_map(|span| [&span.range.start, &span.range.end]).chain(&self.keys);
+    fn find_boundaries<'a>(&'a self, token: &'a Token, current: &'a [Span]) -> Vec<Option<&'a [u8]>> {
+        let known = current.iter().flat_map(|span| [&span.range.start, &span.range.end]).chain(&self.keys);
         let is_inside = |key: &&Vec<u8>| **key > token.start && (token.end.is_empty() || **key < token.end);
         let mut by_fingerprint = BTreeMap::new();
         for key in known.filter(is_inside).collect::<BTreeSet<_>>() {
@@ -208,7 +208,7 @@ fn unwatched<'a>(
     start: &'a [u8],
     end: &'a [u8],
 ) -> impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)> {
-    spans.within(start, end).filter(|(.., own)| *own == Some(UNWATCHED_REVISION))
+    spans.within(start, end).filter(|(.., position)| *position == Some(UNWATCHED_REVISION))
 }
 
 #[cfg(test)]
@@ -229,82 +229,82 @@ mod tests {
         (0..count).map(|shard| Span { range: range(shard), revision: shard * 77_773 % 1_000_000 }).collect()
     }
 
-    fn token_at(now: &[Span]) -> Token {
-        let start = now[0].range.start.clone();
-        let end = now[now.len() - 1].range.end.clone();
+    fn token_at(current: &[Span]) -> Token {
+        let start = current[0].range.start.clone();
+        let end = current[current.len() - 1].range.end.clone();
         let mut spans = Spans::default();
         spans.set(&start, &end, Some(UNWATCHED_REVISION));
-        now.iter().for_each(|span| spans.set(&span.range.start, &span.range.end, Some(span.revision)));
+        current.iter().for_each(|span| spans.set(&span.range.start, &span.range.end, Some(span.revision)));
         Token { cluster: u64::MAX, start, end, has_initial_list: true, is_listing: true, spans }
     }
 
-    fn resumed(token: &Token, now: &[Span]) -> Token {
+    fn resumed(token: &Token, current: &[Span]) -> Token {
         let text = encode_bounded(token, &|key| key.len() == KEY_BYTES);
         assert!(text.len() <= ID_BYTES_MAX, "{}", text.len());
-        let (head, abridged) = AbridgedToken::decode(&text).unwrap();
-        Token { spans: abridged.unwrap().expand(&head, now), ..head }
+        let (decoded, abridged) = AbridgedToken::decode(&text).unwrap();
+        Token { spans: abridged.unwrap().expand(&decoded, current), ..decoded }
     }
 
     /// Returns the shards that must be read again after resuming. Asserts that all others keep their exact positions.
-    fn lost(token: &Token, now: &[Span], count: u64) -> Vec<u64> {
-        let spans = resumed(token, now).spans;
+    fn lost(token: &Token, current: &[Span], count: u64) -> Vec<u64> {
+        let spans = resumed(token, current).spans;
         let differs = |shard: &u64| spans.get(&key(*shard)) != token.spans.get(&key(*shard));
         (0..count).filter(differs).inspect(|shard| assert_eq!(spans.get(&key(*shard)), Some(LOST_REVISION))).collect()
     }
 
     #[test]
     fn hundreds_of_shards_resume_exactly_unless_they_were_merged() {
-        let mut now = shards(700);
-        let mut token = token_at(&now);
+        let mut current = shards(700);
+        let mut token = token_at(&current);
         token.spans.set(&[&key(698)[..], b"page"].concat(), &key(700), None);
-        now.iter_mut().for_each(|span| span.revision += 1);
-        assert_eq!(resumed(&token, &now), token);
-        now[7].range.end = now.remove(8).range.end;
-        assert_eq!(lost(&token, &now, 700), [7, 8]);
+        current.iter_mut().for_each(|span| span.revision += 1);
+        assert_eq!(resumed(&token, &current), token);
+        current[7].range.end = current.remove(8).range.end;
+        assert_eq!(lost(&token, &current, 700), [7, 8]);
     }
 
     #[test]
     fn a_changed_shard_loses_only_its_own_group() {
         for count in [1000, 20_000] {
-            let mut now = shards(count);
-            let token = token_at(&now);
-            assert_eq!(resumed(&token, &now), token);
-            now[500].revision += 1;
-            let lost = lost(&token, &now, count);
+            let mut current = shards(count);
+            let token = token_at(&current);
+            assert_eq!(resumed(&token, &current), token);
+            current[500].revision += 1;
+            let lost = lost(&token, &current, count);
             assert!(lost.contains(&500) && lost.len() as u64 <= count / 250, "{lost:?}");
         }
     }
 
     #[test]
     fn only_keys_that_were_never_watched_stay_unwatched() {
-        let mut now = shards(2000);
-        now.remove(500);
-        let token = token_at(&now);
-        now.iter_mut().for_each(|span| span.revision += 1);
-        assert_eq!(resumed(&token, &now).spans.get(&key(500)), Some(UNWATCHED_REVISION));
-        now.remove(100);
-        assert_eq!(resumed(&token, &now).spans.get(&key(100)), Some(LOST_REVISION));
+        let mut current = shards(2000);
+        current.remove(500);
+        let token = token_at(&current);
+        current.iter_mut().for_each(|span| span.revision += 1);
+        assert_eq!(resumed(&token, &current).spans.get(&key(500)), Some(UNWATCHED_REVISION));
+        current.remove(100);
+        assert_eq!(resumed(&token, &current).spans.get(&key(100)), Some(LOST_REVISION));
     }
 
     #[test]
     fn the_token_of_the_longest_key_fits() {
-        let now = [Span { range: KeyRange::of_key(&[b'k'; 4096]), revision: 5 }];
-        assert_eq!(resumed(&token_at(&now), &now), token_at(&now));
+        let current = [Span { range: KeyRange::of_key(&[b'k'; 4096]), revision: 5 }];
+        assert_eq!(resumed(&token_at(&current), &current), token_at(&current));
     }
 
     proptest! {
         #[test]
         fn any_groups_expand_to_a_valid_token(groups in vec((0..7_u64, -5..5_i64), 1..6), is_listing in any::<bool>()) {
-            let now = shards(4);
+            let current = shards(4);
             let abridged = AbridgedToken {
                 is_listing,
                 boundaries: groups[1..].iter().map(|(shard, _)| fingerprint(&key(*shard))).collect(),
                 keys: vec![Vec::new(), key(5)],
                 revisions: groups.iter().map(|(_, difference)| *difference).collect(),
-                ..AbridgedToken::new(&token_at(&now), 1, &|_| true)
+                ..AbridgedToken::new(&token_at(&current), 1, &|_| true)
             };
-            let (head, _) = AbridgedToken::decode(&seal(FORMAT, &abridged)).unwrap();
-            let token = Token { spans: abridged.expand(&head, &now), ..head };
+            let (decoded, _) = AbridgedToken::decode(&seal(FORMAT, &abridged)).unwrap();
+            let token = Token { spans: abridged.expand(&decoded, &current), ..decoded };
             prop_assert_eq!(Token::decode(&token.encode()), Ok(token));
         }
     }

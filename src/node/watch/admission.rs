@@ -80,7 +80,7 @@ impl WatcherPermit {
         })?;
         let others = subscriber.watchers.fetch_add(1, Relaxed);
         watches.metrics.watchers(1);
-        let place = WatcherPermit {
+        let permit = WatcherPermit {
             watches: watches.clone(),
             client_watchers: subscriber.watchers.clone(),
             _watcher: watcher,
@@ -88,19 +88,19 @@ impl WatcherPermit {
         };
         // The per-client limit defaults to `connections_max`, which means that no per-client limit applies.
         if others >= per_client_max && per_client_max < connections_max {
-            let why = format!("this address has {per_client_max} watchers (limits.connections-per-client-max)");
-            return Err(Error::new(Cause::Overloaded, format!("overloaded: {why}")));
+            let reason = format!("this address has {per_client_max} watchers (limits.connections-per-client-max)");
+            return Err(Error::new(Cause::Overloaded, format!("overloaded: {reason}")));
         }
-        Ok(place)
+        Ok(permit)
     }
 
     /// Resizes the watcher's memory reservation to hold `spans` spans. Their boundary keys are assumed to be about as
     /// long as those of `range`.
     pub fn reserve_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
         let bytes = SPAN_COPIES * spans * (SPAN_BYTES + range.start.len() + range.end.len());
-        let why = "overloaded: the node has no memory for the positions of more watchers (limits.memory-max)";
+        let reason = "overloaded: the node has no memory for the positions of more watchers (limits.memory-max)";
         let counted = self.watches.pools.spans.resize(&mut self.spans, bytes.saturating_sub(UNCHARGED_SPAN_BYTES));
-        counted.map_err(|_| Error::new(Cause::NoMemory, why))
+        counted.map_err(|_| Error::new(Cause::NoMemory, reason))
     }
 }
 

@@ -27,7 +27,7 @@ impl Watches {
         self: &Arc<Self>,
         subscriber: Subscriber,
         start: WatchStart,
-        ids: TokenFormat,
+        token_format: TokenFormat,
     ) -> Result<Watcher, Error> {
         self.router.require_registered()?;
         let caller = &subscriber.caller;
@@ -45,11 +45,11 @@ impl Watches {
         if is_reserved && let Some(hidden) = part_in_reserved(&whole) {
             token.spans.set(&hidden.start, &hidden.end, Some(UNWATCHED_REVISION));
         }
-        let ranges = merge_adjacent(matching_ranges(&token.spans, &whole, |own| own != Some(UNWATCHED_REVISION)));
+        let ranges = merge_adjacent(matching_ranges(&token.spans, &whole, |position| position != Some(UNWATCHED_REVISION)));
         require_readable(caller, &ranges)?;
-        let mut place = WatcherPermit::acquire(self, &subscriber)?;
-        let (subscription, now, fed) = self.feeds.subscribe(ranges).await?;
-        place.reserve_spans(&whole, token.spans.boundaries().max(fed.len()))?;
+        let mut permit = WatcherPermit::acquire(self, &subscriber)?;
+        let (subscription, current, feed_positions) = self.feeds.subscribe(ranges).await?;
+        permit.reserve_spans(&whole, token.spans.boundaries().max(feed_positions.len()))?;
         buggify!(Watches, "watch-start-late");
         // Check that the token's issuer, a node incarnation, is still known before this node makes itself the issuer.
         // The client may disconnect after the first event and resume from its `id`, which would then be trusted
@@ -57,36 +57,36 @@ impl Watches {
         if let Some(issuer) = issuer
             && !self.find_issuer(issuer).await
         {
-            for keys in matching_ranges(&token.spans, &whole, |own| own.is_some_and(|own| own != UNWATCHED_REVISION)) {
+            for keys in matching_ranges(&token.spans, &whole, |position| position.is_some_and(|position| position != UNWATCHED_REVISION)) {
                 token.spans.set(&keys.start, &keys.end, Some(LOST_REVISION));
             }
         }
-        let mut cursor = WatchCursor::new(token, fed.clone());
-        self.set_issuer(&mut cursor, ids);
+        let mut cursor = WatchCursor::new(token, feed_positions.clone());
+        self.set_issuer(&mut cursor, token_format);
         if !is_resumed {
-            now.iter().chain(&fed).for_each(|span| cursor.advance(&span.range, span.revision));
+            current.iter().chain(&feed_positions).for_each(|span| cursor.advance(&span.range, span.revision));
         }
         cursor.send_with_token(&Event::Position, true);
         if is_resumed {
             if cursor.token.has_initial_list {
                 // Keys that are listed again need no revision to resume from, so one event can cover many shards.
-                cursor.send_read_again(&whole, 0, |own| own == LOST_REVISION);
+                cursor.send_read_again(&whole, 0, |position| position == LOST_REVISION);
             }
             // A recovery from quorum loss may have rolled back writes that the watcher has already seen.
-            for Span { range, revision } in &now {
-                cursor.send_read_again(range, *revision, |own| own > *revision && own != UNWATCHED_REVISION);
+            for Span { range, revision } in &current {
+                cursor.send_read_again(range, *revision, |position| position > *revision && position != UNWATCHED_REVISION);
             }
             cursor.finish_list_if_complete();
         }
         probe!(Watches, cursor.needs_catch_up(), "a watcher resumes behind the feed of its node");
-        Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, place, ids))
+        Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, permit, token_format))
     }
 
-    /// Marks the cursor's resume tokens as issued by this incarnation of the node, and enables shortening them if `ids`
+    /// Marks the cursor's resume tokens as issued by this incarnation of the node, and enables shortening them if `token_format`
     /// requires it. Returns whether the token changed.
-    pub(super) fn set_issuer(&self, cursor: &mut WatchCursor, ids: TokenFormat) -> bool {
+    pub(super) fn set_issuer(&self, cursor: &mut WatchCursor, token_format: TokenFormat) -> bool {
         let cluster = self.cluster_with_issuer();
-        if ids == TokenFormat::Bounded && cursor.is_boundary.is_none() {
+        if token_format == TokenFormat::Bounded && cursor.is_boundary.is_none() {
             let router = self.router.clone();
             cursor.is_boundary = Some(Box::new(move |key| router.routes().range_around(key).start == key));
         }
@@ -106,13 +106,13 @@ impl Watches {
             WatchStart::Resume(mut token, abridged) => {
                 let issuer = TokenIssuer::from_cluster_field(token.cluster, cluster).map_err(Error::invalid)?;
                 if let Some(abridged) = abridged {
-                    let mut now = Vec::new();
+                    let mut current = Vec::new();
                     for range in
                         self.readable(caller, KeyRange { start: token.start.clone(), end: token.end.clone() })?
                     {
-                        now.extend(self.stores.current_positions(&range).await?);
+                        current.extend(self.stores.current_positions(&range).await?);
                     }
-                    token.spans = abridged.expand(&token, &now);
+                    token.spans = abridged.expand(&token, &current);
                 }
                 return Ok((token, issuer));
             }
@@ -143,7 +143,7 @@ impl Watches {
     /// Returns the ranges of a watch that `caller` may read now, but could not read when the watch began.
     pub(super) fn newly_readable(&self, caller: &Caller, token: &Token) -> Vec<KeyRange> {
         let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
-        let unwatched = matching_ranges(&token.spans, &whole, |own| own == Some(UNWATCHED_REVISION));
+        let unwatched = matching_ranges(&token.spans, &whole, |position| position == Some(UNWATCHED_REVISION));
         self.router.without_reserved(
             unwatched.into_iter().flat_map(|range| caller.readable(range).unwrap_or_default()).collect(),
         )

@@ -73,16 +73,16 @@ impl EventBuffer {
         }
     }
 
-    fn put_item(&mut self, item: &Arc<EncodedEvent>) {
+    fn put_item(&mut self, event: &Arc<EncodedEvent>) {
         self.events += 1;
-        if let Some(long) = &item.large_value {
-            self.put_shared(Bytes::from_owner(LargeValueBytes(long.clone())));
+        if let Some(large_value) = &event.large_value {
+            self.put_shared(Bytes::from_owner(LargeValueBytes(large_value.clone())));
         }
-        if item.lines.len() <= COPIED_BYTES_MAX.get() {
-            self.tail.reserve(item.lines.len() + 128);
-            return self.put(&item.lines);
+        if event.lines.len() <= COPIED_BYTES_MAX.get() {
+            self.tail.reserve(event.lines.len() + 128);
+            return self.put(&event.lines);
         }
-        self.put_shared(Bytes::from_owner(EventBytes(item.clone())));
+        self.put_shared(Bytes::from_owner(EventBytes(event.clone())));
     }
 
     fn put_shared(&mut self, text: Bytes) {
@@ -128,7 +128,7 @@ impl WatchCursor {
     pub fn needs_catch_up(&mut self) -> bool {
         let spans = &self.token.spans;
         let is_reached = |Span { range, revision }: &mut Span| {
-            spans.within(&range.start, &range.end).all(|(.., own)| own.is_none_or(|own| own >= *revision))
+            spans.within(&range.start, &range.end).all(|(.., position)| position.is_none_or(|position| position >= *revision))
         };
         while self.catch_up_targets.pop_if(is_reached).is_some() {}
         if self.catch_up_targets.is_empty() {
@@ -141,8 +141,8 @@ impl WatchCursor {
     /// changes from the stores.
     pub fn catch_up_spans(&self) -> impl Iterator<Item = Span> {
         self.catch_up_targets.iter().rev().flat_map(|target| {
-            self.token.spans.within(&target.range.start, &target.range.end).filter_map(|(start, end, own)| {
-                let revision = own.filter(|own| *own < target.revision)?;
+            self.token.spans.within(&target.range.start, &target.range.end).filter_map(|(start, end, position)| {
+                let revision = position.filter(|position| *position < target.revision)?;
                 Some(Span { range: KeyRange { start: start.to_vec(), end: end.to_vec() }, revision })
             })
         })
@@ -160,14 +160,14 @@ impl WatchCursor {
     /// Returns the first range that still has to be listed.
     pub fn next_unlisted_range(&self) -> Option<KeyRange> {
         let Token { start, end, is_listing: true, spans, .. } = &self.token else { return None };
-        let (start, end, _) = spans.within(start, end).find(|(.., own)| own.is_none())?;
+        let (start, end, _) = spans.within(start, end).find(|(.., position)| position.is_none())?;
         Some(KeyRange { start: start.to_vec(), end: end.to_vec() })
     }
 
     /// Advances the token past `entry`, and appends the resulting events to the output.
     pub fn apply_entry(&mut self, entry: &QueueEntry) {
         match entry {
-            QueueEntry::Change(item) => self.apply_change(item),
+            QueueEntry::Change(event) => self.apply_change(event),
             QueueEntry::Row(row) => {
                 self.set_position(
                     KeyRange { start: row.response_range.start.clone(), end: row.keys.end.clone() },
@@ -202,26 +202,26 @@ impl WatchCursor {
         self.finish_list_if_complete();
     }
 
-    fn apply_change(&mut self, item: &Arc<EncodedEvent>) {
-        let is_new = |own: Option<u64>| {
-            planted!(TakeAnyAnswer, return own.is_some_and(|own| own < UNWATCHED_REVISION));
-            own.is_some_and(|own| own < item.revision)
+    fn apply_change(&mut self, event: &Arc<EncodedEvent>) {
+        let is_new = |position: Option<u64>| {
+            planted!(TakeAnyAnswer, return position.is_some_and(|position| position < UNWATCHED_REVISION));
+            position.is_some_and(|position| position < event.revision)
         };
-        if !item.is_range_delete {
-            if is_new(self.token.spans.get(&item.keys.start)) {
-                self.advance_past(item, (!item.is_last_of_revision).then_some(&item.keys.end));
+        if !event.is_range_delete {
+            if is_new(self.token.spans.get(&event.keys.start)) {
+                self.advance_past(event, (!event.is_last_of_revision).then_some(&event.keys.end));
                 invariant!(
-                    self.token.spans.get(&item.keys.start) == Some(item.revision),
+                    self.token.spans.get(&event.keys.start) == Some(event.revision),
                     "an event carries another position than its own"
                 );
-                self.output.put_item(item);
+                self.output.put_item(event);
                 self.end_event();
             }
             return;
         }
-        let deleted = merge_adjacent(self.watched_ranges_where(&item.keys, is_new));
-        for (place, KeyRange { start, end }) in deleted.iter().enumerate() {
-            self.advance_past(item, (!item.is_last_of_revision || place + 1 < deleted.len()).then_some(end));
+        let deleted = merge_adjacent(self.watched_ranges_where(&event.keys, is_new));
+        for (index, KeyRange { start, end }) in deleted.iter().enumerate() {
+            self.advance_past(event, (!event.is_last_of_revision || index + 1 < deleted.len()).then_some(end));
             self.output.events += 1;
             self.send(&Event::DeleteRange { start: start.clone().into(), end: self.reported_end_key(end) });
         }
@@ -234,23 +234,23 @@ impl WatchCursor {
         Bytes::copy_from_slice(if end == RESERVED { &self.token.end } else { end })
     }
 
-    /// Advances the token past `item`. `end` is set if more events of the same revision follow, and then only the keys
+    /// Advances the token past `event`. `end` is set if more events of the same revision follow, and then only the keys
     /// before it advance.
-    fn advance_past(&mut self, item: &EncodedEvent, end: Option<&Vec<u8>>) {
+    fn advance_past(&mut self, event: &EncodedEvent, end: Option<&Vec<u8>>) {
         match end {
-            None => self.advance(&item.response_range, item.revision),
+            None => self.advance(&event.response_range, event.revision),
             Some(end) => {
-                self.advance(&KeyRange { start: item.response_range.start.clone(), end: end.clone() }, item.revision)
+                self.advance(&KeyRange { start: event.response_range.start.clone(), end: end.clone() }, event.revision)
             }
         }
     }
 
     fn apply_gap(&mut self, Gap { range, from, to }: &Gap) {
         if to < from {
-            return self.send_read_again(range, *to, |own| own != UNWATCHED_REVISION);
+            return self.send_read_again(range, *to, |position| position != UNWATCHED_REVISION);
         }
         self.advance(range, *from);
-        self.send_read_again(range, *to, |own| own == *from && own < *to);
+        self.send_read_again(range, *to, |position| position == *from && position < *to);
         // Keys whose position lies inside the gap may still catch up: a replica may have the changes after that
         // position.
         self.catch_up_targets.push(Span { range: range.clone(), revision: *to });
@@ -259,7 +259,7 @@ impl WatchCursor {
     /// Sends `read-again` for the keys in `range` whose position satisfies `is_lost`. Those keys then skip to
     /// `revision`, or are listed again if the watch began with a list.
     pub fn send_read_again(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
-        for lost in merge_adjacent(self.watched_ranges_where(range, |own| own.is_some_and(&is_lost))) {
+        for lost in merge_adjacent(self.watched_ranges_where(range, |position| position.is_some_and(&is_lost))) {
             planted!(SkipForgotten, {
                 self.set_position(lost, Some(revision));
                 continue;
@@ -274,11 +274,11 @@ impl WatchCursor {
 
     /// Records that all changes to `range` up to `revision` have been delivered.
     pub fn advance(&mut self, range: &KeyRange, revision: u64) {
-        let is_behind = |own| {
-            planted!(SpanGoesBack, return own != UNWATCHED_REVISION);
-            own < revision
+        let is_behind = |position| {
+            planted!(SpanGoesBack, return position != UNWATCHED_REVISION);
+            position < revision
         };
-        for behind in self.watched_ranges_where(range, |own| own.is_some_and(is_behind)) {
+        for behind in self.watched_ranges_where(range, |position| position.is_some_and(is_behind)) {
             invariant!(self.token.spans.get(&behind.start) <= Some(revision), "the position of a watcher goes back");
             self.set_position(behind, Some(revision));
         }
@@ -286,8 +286,8 @@ impl WatchCursor {
 
     /// Returns the parts of `range` that lie within the watch and whose position satisfies `fits`.
     fn watched_ranges_where(&self, range: &KeyRange, fits: impl Fn(Option<u64>) -> bool) -> Vec<KeyRange> {
-        let own = KeyRange { start: self.token.start.clone(), end: self.token.end.clone() };
-        own.intersection(range).map(|shared| matching_ranges(&self.token.spans, &shared, fits)).unwrap_or_default()
+        let watched = KeyRange { start: self.token.start.clone(), end: self.token.end.clone() };
+        watched.intersection(range).map(|shared| matching_ranges(&self.token.spans, &shared, fits)).unwrap_or_default()
     }
 
     fn set_position(&mut self, range: KeyRange, revision: Option<u64>) {
@@ -339,7 +339,7 @@ impl WatchCursor {
         if is_long_list {
             // The following rows carry no `id`. Mark their keys as lost, so that a client that resumes from here
             // discards them: the repeated list would not mention rows that were deleted in the meantime.
-            for unlisted in self.watched_ranges_where(&KeyRange::all(), |own| own.is_none()) {
+            for unlisted in self.watched_ranges_where(&KeyRange::all(), |position| position.is_none()) {
                 token.spans.set(&unlisted.start, &unlisted.end, Some(LOST_REVISION));
             }
         }

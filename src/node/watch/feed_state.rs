@@ -57,10 +57,10 @@ impl FeedState {
         }
     }
 
-    /// Registers a watcher of `ranges`. Keys that the feed does not follow yet start at their revision in `now`, which
+    /// Registers a watcher of `ranges`. Keys that the feed does not follow yet start at their revision in `current`, which
     /// must come from the stores and cover `ranges`.
-    pub fn subscribe(&mut self, ranges: &[KeyRange], number: u64, queue: &Arc<WatcherQueue>, now: &[Span]) {
-        for Span { range, revision } in now {
+    pub fn subscribe(&mut self, ranges: &[KeyRange], number: u64, queue: &Arc<WatcherQueue>, current: &[Span]) {
+        for Span { range, revision } in current {
             for new in matching_ranges(&self.positions, range, |position| position.is_none()) {
                 self.positions.set(&new.start, &new.end, Some(*revision));
                 self.due_ranges.push(new);
@@ -154,23 +154,23 @@ impl FeedState {
             let later = changes.iter().filter(|change| change.revision > revision);
             let changes: Vec<_> = later.filter_map(|change| change.within(&range)).collect();
             let part = Arc::new(range);
-            for (place, change) in changes.iter().enumerate() {
-                let new = || Arc::new(EncodedEvent::from_change(change, changes.get(place + 1), &part, &self.memory));
-                let mut item = None;
+            for (index, change) in changes.iter().enumerate() {
+                let new = || Arc::new(EncodedEvent::from_change(change, changes.get(index + 1), &part, &self.memory));
+                let mut event = None;
                 for queue in self.watchers.watchers(&affected_keys(change)) {
-                    queue.push(QueueEntry::Change(item.get_or_insert_with(new).clone()), self.response_seq);
+                    queue.push(QueueEntry::Change(event.get_or_insert_with(new).clone()), self.response_seq);
                 }
             }
         }
     }
 
-    /// Moves the keys in `now` that are still at revision `from` to the current revision, and queues a gap in place of
+    /// Moves the keys in `current` that are still at revision `from` to the current revision, and queues a gap in place of
     /// their changes.
-    pub fn skip_to_current(&mut self, from: u64, now: &Span) {
+    pub fn skip_to_current(&mut self, from: u64, current: &Span) {
         self.begin_dispatch();
-        for range in matching_ranges(&self.positions, &now.range, |position| position == Some(from)) {
-            self.positions.set(&range.start, &range.end, Some(now.revision));
-            let gap = Arc::new(Gap { range, from, to: now.revision });
+        for range in matching_ranges(&self.positions, &current.range, |position| position == Some(from)) {
+            self.positions.set(&range.start, &range.end, Some(current.revision));
+            let gap = Arc::new(Gap { range, from, to: current.revision });
             self.watchers
                 .watchers(&gap.range)
                 .for_each(|queue| queue.push(QueueEntry::Gap(gap.clone()), self.response_seq));
@@ -179,9 +179,9 @@ impl FeedState {
 
     /// Ends the watches on `range` as unavailable, because this node cannot reach these keys. Another node may be able
     /// to.
-    pub fn fail_watchers(&self, range: &KeyRange, why: &str) {
-        let why = why.into();
-        self.watchers.watchers(range).for_each(|queue| queue.close(Code::Unavailable, &why));
+    pub fn fail_watchers(&self, range: &KeyRange, reason: &str) {
+        let reason = reason.into();
+        self.watchers.watchers(range).for_each(|queue| queue.close(Code::Unavailable, &reason));
     }
 
     /// Starts dispatching a new store response. While queued events exceed the node's memory limit, evicts the watchers
@@ -233,8 +233,8 @@ mod tests {
             let queue = Arc::new(WatcherQueue::new(self.hub.memory.clone()));
             let range = KeyRange::of_prefix(prefix.as_bytes());
             self.watchers += 1;
-            let now = [Span { range: range.clone(), revision: 0 }];
-            self.hub.subscribe(&[range], self.watchers, &queue, &now);
+            let current = [Span { range: range.clone(), revision: 0 }];
+            self.hub.subscribe(&[range], self.watchers, &queue, &current);
             queue
         }
     }
@@ -245,41 +245,41 @@ mod tests {
     }
 
     fn revisions(queue: &WatcherQueue) -> Vec<u64> {
-        let revision = |entry| if let QueueEntry::Change(item) = entry { item.revision } else { panic!("no change") };
+        let revision = |entry| if let QueueEntry::Change(event) = entry { event.revision } else { panic!("no change") };
         std::iter::from_fn(|| queue.pop()).map(revision).collect()
     }
 
     #[test]
     fn overlapping_polls_queue_each_change_once() {
-        let mut fed = TestFeed::new();
-        let queues = ["", "a", "b"].map(|prefix| fed.watch(prefix));
+        let mut feed = TestFeed::new();
+        let queues = ["", "a", "b"].map(|prefix| feed.watch(prefix));
         let changes = [put(1, "a", 1), put(2, "b", 1), put(3, "a", 1)];
         for (from, to) in [(1, 3), (0, 1), (0, 3), (0, 2), (0, 3)] {
-            fed.hub.dispatch_changes(&KeyRange::all(), from, &changes[from as usize..to as usize], to);
+            feed.hub.dispatch_changes(&KeyRange::all(), from, &changes[from as usize..to as usize], to);
         }
         assert_eq!(queues.map(|queue| revisions(&queue)), [vec![1, 2, 3], vec![1, 3], vec![2]]);
     }
 
     #[test]
     fn unwatched_keys_are_no_longer_polled() {
-        let mut fed = TestFeed::new();
-        let _queues = ["", "a"].map(|prefix| fed.watch(prefix));
-        fed.hub.unsubscribe(&[KeyRange::all()], 1);
-        assert_eq!(fed.hub.spans_to_poll(&KeyRange::all()), [Span { range: KeyRange::of_prefix(b"a"), revision: 0 }]);
-        fed.hub.unsubscribe(&[KeyRange::of_prefix(b"a")], 2);
-        assert_eq!(fed.hub.spans_to_poll(&KeyRange::all()), []);
-        assert_eq!(fed.hub.positions.boundaries(), 0);
+        let mut feed = TestFeed::new();
+        let _queues = ["", "a"].map(|prefix| feed.watch(prefix));
+        feed.hub.unsubscribe(&[KeyRange::all()], 1);
+        assert_eq!(feed.hub.spans_to_poll(&KeyRange::all()), [Span { range: KeyRange::of_prefix(b"a"), revision: 0 }]);
+        feed.hub.unsubscribe(&[KeyRange::of_prefix(b"a")], 2);
+        assert_eq!(feed.hub.spans_to_poll(&KeyRange::all()), []);
+        assert_eq!(feed.hub.positions.boundaries(), 0);
     }
 
     #[test]
     fn slow_watchers_are_evicted_when_the_node_limit_is_exceeded() {
-        let mut fed = TestFeed::new();
-        let bytes = fed.hub.memory.bytes_max / 8;
+        let mut feed = TestFeed::new();
+        let bytes = feed.hub.memory.bytes_max / 8;
         let keys: Vec<_> = (10..30).map(|number| number.to_string()).collect();
-        let fast = fed.watch("");
-        let stalled = keys.iter().map(|key| fed.watch(key)).collect::<Vec<_>>();
+        let fast = feed.watch("");
+        let stalled = keys.iter().map(|key| feed.watch(key)).collect::<Vec<_>>();
         for (revision, key) in (1..).zip(&keys) {
-            fed.hub.dispatch_changes(&KeyRange::all(), revision - 1, &[put(revision, key, bytes)], revision);
+            feed.hub.dispatch_changes(&KeyRange::all(), revision - 1, &[put(revision, key, bytes)], revision);
             assert_eq!(revisions(&fast), [revision]);
         }
         let left = stalled.iter().filter(|queue| queue.close_reason().is_none()).count();

@@ -107,22 +107,22 @@ impl ChangeFeed {
         self: &Arc<Self>,
         ranges: Vec<KeyRange>,
     ) -> Result<(Subscription, Vec<Span>, Vec<Span>), Error> {
-        let mut now = Vec::new();
+        let mut current = Vec::new();
         for range in &ranges {
-            now.extend(self.stores.current_positions(&self.widen_to_shard(range)).await?);
+            current.extend(self.stores.current_positions(&self.widen_to_shard(range)).await?);
         }
         buggify!(Watches, "watch-subscription-late");
         let id = self.next_id.fetch_add(1, Relaxed);
         let queue = Arc::new(WatcherQueue::new(self.memory.clone()));
-        let mut hub = lock(&self.state);
-        hub.subscribe(&ranges, id, &queue, &now);
-        let fed = ranges.iter().flat_map(|range| hub.spans(range)).collect();
+        let mut state = lock(&self.state);
+        state.subscribe(&ranges, id, &queue, &current);
+        let feed_positions = ranges.iter().flat_map(|range| state.spans(range)).collect();
         if !self.is_running.swap(true, Relaxed) {
             self.router.env().spawn("watch feed", FeedWorker::new(self.clone()).run());
-        } else if !hub.due_ranges.is_empty() {
+        } else if !state.due_ranges.is_empty() {
             self.has_work.notify_one();
         }
-        Ok((Subscription { feeds: self.clone(), id, ranges, queue }, now, fed))
+        Ok((Subscription { feeds: self.clone(), id, ranges, queue }, current, feed_positions))
     }
 
     /// Returns the range of the whole shard that contains `range` if many other ranges in it are watched, and otherwise
@@ -132,32 +132,32 @@ impl ChangeFeed {
         if shard.covers(range) && lock(&self.state).has_many_spans(&shard) { shard } else { range.clone() }
     }
 
-    /// Looks up the leaders of `span`, and takes at least `pause` to do so. If the lookup fails, ends the watches on
+    /// Looks up the leaders of `span`, and takes at least `min_duration` to do so. If the lookup fails, ends the watches on
     /// those keys.
-    async fn find_leader(self: Arc<Self>, span: Span, pause: Duration) -> FeedTaskResult {
-        let pause = self.router.env().sleep(pause);
-        let _place = self.searches.acquire().await;
+    async fn find_leader(self: Arc<Self>, span: Span, min_duration: Duration) -> FeedTaskResult {
+        let min_duration = self.router.env().sleep(min_duration);
+        let _permit = self.searches.acquire().await;
         match self.stores.current_positions(&span.range).await {
-            Ok(now) => {
+            Ok(current) => {
                 // A revision decreases only after a recovery from quorum loss. Report that to the watchers as a gap.
-                let mut hub = lock(&self.state);
-                now.iter()
-                    .filter(|now| now.revision < span.revision)
-                    .for_each(|now| hub.skip_to_current(span.revision, now));
+                let mut state = lock(&self.state);
+                current.iter()
+                    .filter(|current| current.revision < span.revision)
+                    .for_each(|current| state.skip_to_current(span.revision, current));
             }
-            Err(failure) => lock(&self.state).fail_watchers(&span.range, &failure.to_string()),
+            Err(error) => lock(&self.state).fail_watchers(&span.range, &error.to_string()),
         }
-        pause.await;
+        min_duration.await;
         FeedTaskResult::Search(span.range)
     }
 
     /// Asks the other replicas for changes that the leader no longer has in its history. If none has them, skips them
     /// and reports a gap.
     async fn find_changes(self: Arc<Self>, span: Span) -> FeedTaskResult {
-        let place = self.searches.acquire().await;
+        let permit = self.searches.acquire().await;
         let parts = self.stores.poll_all_replicas(&span).await;
         if parts.is_empty() {
-            drop(place);
+            drop(permit);
             return self.clone().find_leader(span, NO_RESPONSE_BACKOFF).await;
         }
         for SpanUpdate { range, outcome, .. } in parts {
@@ -166,8 +166,8 @@ impl ChangeFeed {
                     lock(&self.state).dispatch_changes(&range, span.revision, &changes, to)
                 }
                 _ => match self.stores.current_positions(&range).await {
-                    Ok(now) => now.iter().for_each(|now| lock(&self.state).skip_to_current(span.revision, now)),
-                    Err(failure) => lock(&self.state).fail_watchers(&range, &failure.to_string()),
+                    Ok(current) => current.iter().for_each(|current| lock(&self.state).skip_to_current(span.revision, current)),
+                    Err(error) => lock(&self.state).fail_watchers(&range, &error.to_string()),
                 },
             }
         }
@@ -201,35 +201,35 @@ impl FeedWorker {
         let mut done = None;
         loop {
             buggify!(Watches, "watch-feed-late");
-            let is_gathering = {
-                let hub = &mut *lock(&feeds.state);
-                let busy = done.take().map(|done| self.handle_result(hub, done)).unwrap_or_default();
-                self.send_polls(hub, busy);
-                invariant!(hub.is_fully_scheduled(), "watched keys are neither due nor asked for");
+            let is_batching = {
+                let state = &mut *lock(&feeds.state);
+                let busy = done.take().map(|done| self.handle_result(state, done)).unwrap_or_default();
+                self.send_polls(state, busy);
+                invariant!(state.is_fully_scheduled(), "watched keys are neither due nor asked for");
                 if self.in_flight.is_empty() {
-                    invariant!(hub.spans(&KeyRange::all()).next().is_none(), "the feed ends while keys are watched");
+                    invariant!(state.spans(&KeyRange::all()).next().is_none(), "the feed ends while keys are watched");
                     invariant!(self.partial_polls == 0, "the feed ends and counts {} polls", self.partial_polls);
                     return feeds.is_running.store(false, Relaxed);
                 }
-                !hub.due_ranges.is_empty()
+                !state.due_ranges.is_empty()
             };
             tokio::select! {
                 biased;
                 next = self.in_flight.next() => done = next,
                 () = feeds.has_work.notified() => {}
-                () = async { feeds.router.env().sleep(POLL_BATCH_INTERVAL).await }, if is_gathering => {}
+                () = async { feeds.router.env().sleep(POLL_BATCH_INTERVAL).await }, if is_batching => {}
             }
         }
     }
 
     /// Sends polls for the `busy` ranges, whose last poll returned changes. Also polls the idle ranges in `due_ranges`,
     /// unless they are being held back for batching.
-    fn send_polls(&mut self, hub: &mut FeedState, mut busy: Vec<KeyRange>) {
+    fn send_polls(&mut self, state: &mut FeedState, mut busy: Vec<KeyRange>) {
         let router = self.feeds.router.clone();
         let now = router.env().now();
         if self.partial_polls < PARTIAL_POLLS_MAX.get() || now.since(self.last_batch_at) >= POLL_BATCH_INTERVAL {
             self.last_batch_at = now;
-            busy.append(&mut hub.due_ranges);
+            busy.append(&mut state.due_ranges);
         }
         let shards: BTreeMap<_, _> = {
             let cache = router.routes();
@@ -242,21 +242,21 @@ impl FeedWorker {
         let mut polls: BTreeMap<StoreId, Vec<Span>> = BTreeMap::new();
         for (start, end) in shards {
             let shard = KeyRange { start, end };
-            let spans = hub.spans_to_poll(&shard);
+            let spans = state.spans_to_poll(&shard);
             match router.likely_leader(&shard.start) {
                 Some(store) => polls.entry(store).or_default().extend(spans),
-                None => spans.iter().for_each(|span| self.start_leader_search(hub, &span.range, NO_LEADER_BACKOFF)),
+                None => spans.iter().for_each(|span| self.start_leader_search(state, &span.range, NO_LEADER_BACKOFF)),
             }
         }
         for (store, spans) in polls {
-            spans.chunks(POLL_SPANS_MAX.get()).for_each(|spans| self.send_poll(hub, store, spans.to_vec()));
+            spans.chunks(POLL_SPANS_MAX.get()).for_each(|spans| self.send_poll(state, store, spans.to_vec()));
         }
     }
 
-    fn send_poll(&mut self, hub: &mut FeedState, store: StoreId, spans: Vec<Span>) {
+    fn send_poll(&mut self, state: &mut FeedState, store: StoreId, spans: Vec<Span>) {
         let feeds = self.feeds.clone();
         let id = feeds.next_id.fetch_add(1, Relaxed);
-        spans.iter().for_each(|span| hub.assign(&span.range, AssignedTask::Poll(id)));
+        spans.iter().for_each(|span| state.assign(&span.range, AssignedTask::Poll(id)));
         self.partial_polls += usize::from(spans.len() < POLL_SPANS_MAX.get());
         let poll = async move {
             let response = feeds.stores.poll(store, spans.clone(), LONG_POLL_WAIT, false).await;
@@ -267,53 +267,53 @@ impl FeedWorker {
     }
 
     /// Handles the result of a poll or a search. Returns the ranges that must be polled again immediately.
-    fn handle_result(&mut self, hub: &mut FeedState, done: FeedTaskResult) -> Vec<KeyRange> {
-        let (number, store, spans, answer) = match done {
+    fn handle_result(&mut self, state: &mut FeedState, done: FeedTaskResult) -> Vec<KeyRange> {
+        let (number, store, spans, response) = match done {
             FeedTaskResult::Poll { id, store, spans, response } => (id, store, spans, response),
             FeedTaskResult::Search(range) => {
-                let released = hub.release(&range, AssignedTask::Search);
-                hub.due_ranges.extend(released);
+                let released = state.release(&range, AssignedTask::Search);
+                state.due_ranges.extend(released);
                 return Vec::new();
             }
         };
         self.partial_polls -= usize::from(spans.len() < POLL_SPANS_MAX.get());
         let poll = AssignedTask::Poll(number);
-        let has_failed = answer.is_none();
+        let has_failed = response.is_none();
         probe!(Watches, has_failed, "the poll of a watch gets no answer");
         let mut is_busy = false;
-        for SpanUpdate { span, range, outcome } in answer.into_iter().flatten() {
+        for SpanUpdate { span, range, outcome } in response.into_iter().flatten() {
             is_busy |= matches!(&outcome, PollOutcome::Changes(changes, _) if !changes.is_empty());
             match outcome {
                 PollOutcome::Changes(changes, to) => {
-                    hub.dispatch_changes(&range, spans[span as usize].revision, &changes, to)
+                    state.dispatch_changes(&range, spans[span as usize].revision, &changes, to)
                 }
                 PollOutcome::Compacted => {
-                    hub.release(&range, poll).iter().for_each(|own| self.start_history_search(hub, own))
+                    state.release(&range, poll).iter().for_each(|released| self.start_history_search(state, released))
                 }
                 PollOutcome::Elsewhere(route)
                     if self.feeds.router.record_redirect(&range.start, store, route.as_deref()) => {}
-                PollOutcome::Elsewhere(_) => hub
+                PollOutcome::Elsewhere(_) => state
                     .release(&range, poll)
                     .iter()
-                    .for_each(|own| self.start_leader_search(hub, own, NO_LEADER_BACKOFF)),
+                    .for_each(|released| self.start_leader_search(state, released, NO_LEADER_BACKOFF)),
             }
         }
-        let mut rest: Vec<_> = spans.iter().flat_map(|span| hub.release(&span.range, poll)).collect();
+        let mut rest: Vec<_> = spans.iter().flat_map(|span| state.release(&span.range, poll)).collect();
         if has_failed {
-            rest.drain(..).for_each(|own| self.start_leader_search(hub, &own, NO_RESPONSE_BACKOFF));
+            rest.drain(..).for_each(|released| self.start_leader_search(state, &released, NO_RESPONSE_BACKOFF));
         } else if !is_busy {
-            hub.due_ranges.append(&mut rest);
+            state.due_ranges.append(&mut rest);
         }
         rest
     }
 
-    fn start_leader_search(&mut self, hub: &mut FeedState, range: &KeyRange, pause: Duration) {
-        hub.assign(range, AssignedTask::Search);
-        self.in_flight.extend(hub.spans(range).map(|span| self.feeds.clone().find_leader(span, pause).boxed()));
+    fn start_leader_search(&mut self, state: &mut FeedState, range: &KeyRange, min_duration: Duration) {
+        state.assign(range, AssignedTask::Search);
+        self.in_flight.extend(state.spans(range).map(|span| self.feeds.clone().find_leader(span, min_duration).boxed()));
     }
 
-    fn start_history_search(&mut self, hub: &mut FeedState, range: &KeyRange) {
-        hub.assign(range, AssignedTask::Search);
-        self.in_flight.extend(hub.spans(range).map(|span| self.feeds.clone().find_changes(span).boxed()));
+    fn start_history_search(&mut self, state: &mut FeedState, range: &KeyRange) {
+        state.assign(range, AssignedTask::Search);
+        self.in_flight.extend(state.spans(range).map(|span| self.feeds.clone().find_changes(span).boxed()));
     }
 }

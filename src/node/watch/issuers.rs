@@ -81,14 +81,14 @@ impl IssuerRegistry {
 
     /// Remembers an incarnation of another node, and evicts the oldest one if the list is full.
     pub fn record_peer(&self, issuer: TokenIssuer) {
-        let heard = &mut lock(&self.0).peers;
-        if heard.iter().rev().any(|known| *known == issuer) {
+        let peers = &mut lock(&self.0).peers;
+        if peers.iter().rev().any(|known| *known == issuer) {
             return;
         }
-        if heard.len() == PEER_ISSUERS_MAX {
-            heard.pop_front();
+        if peers.len() == PEER_ISSUERS_MAX {
+            peers.pop_front();
         }
-        heard.push_back(issuer);
+        peers.push_back(issuer);
     }
 }
 
@@ -120,18 +120,18 @@ impl Watches {
         if self.knows_issuer(issuer) {
             return true;
         }
-        let mut silent: Vec<_> = {
+        let mut unanswered: Vec<_> = {
             let address_book = self.router.address_book();
             let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
             stores.map(|store| store.id).collect()
         };
         for round in 1..=LOOKUP_ATTEMPTS {
-            let began = self.router.env().now();
-            let ask = |store: StoreId| async move {
+            let started_at = self.router.env().now();
+            let query = |store: StoreId| async move {
                 let response = self.router.call_store(store, Forwarded::KnowsIssuer(issuer.0), LOOKUP_TIMEOUT).await;
                 (store, response)
             };
-            let mut responses: FuturesUnordered<_> = std::mem::take(&mut silent).into_iter().map(ask).collect();
+            let mut responses: FuturesUnordered<_> = std::mem::take(&mut unanswered).into_iter().map(query).collect();
             while let Some((store, response)) = responses.next().await {
                 match response {
                     Ok(Response::KnowsIssuer(true)) => {
@@ -139,13 +139,13 @@ impl Watches {
                         return true;
                     }
                     Ok(Response::KnowsIssuer(false)) => {}
-                    _ => silent.push(store),
+                    _ => unanswered.push(store),
                 }
             }
             // Wait out the rest of the timeout before retrying: a call over a broken link fails immediately, but
             // finding a relay takes time.
-            if round < LOOKUP_ATTEMPTS && !silent.is_empty() {
-                self.router.env().sleep(LOOKUP_TIMEOUT.saturating_sub(self.router.env().now().since(began))).await;
+            if round < LOOKUP_ATTEMPTS && !unanswered.is_empty() {
+                self.router.env().sleep(LOOKUP_TIMEOUT.saturating_sub(self.router.env().now().since(started_at))).await;
             }
         }
         false

@@ -44,7 +44,7 @@ impl LargeValueCache {
     /// Returns the additional bytes that encoding `value` would take, or zero if it is small or already shared.
     pub fn unshared_bytes(&self, key: &Bytes, version: u64, value: &[u8]) -> usize {
         let is_shared =
-            || lock(&self.by_version).get(&(key.clone(), version)).is_some_and(|long| long.strong_count() > 0);
+            || lock(&self.by_version).get(&(key.clone(), version)).is_some_and(|large_value| large_value.strong_count() > 0);
         if value.len() <= LIST_PAGE_BYTES.get() || is_shared() { 0 } else { encoded_len(key, version, value) }
     }
 
@@ -62,21 +62,21 @@ impl LargeValueCache {
 
     fn get_or_encode(&self, key: &Bytes, version: u64, value: &Bytes) -> Arc<LargeValue> {
         let mut by_version = lock(&self.by_version);
-        by_version.retain(|_, long| long.strong_count() > 0);
+        by_version.retain(|_, large_value| large_value.strong_count() > 0);
         let known = by_version.entry((key.clone(), version)).or_default();
         let new =
             || LargeValue { text: OnceLock::new(), reservation: OnceLock::new(), total_bytes: self.bytes.clone() };
-        let long = known.upgrade().unwrap_or_else(|| Arc::new(new()));
-        *known = Arc::downgrade(&long);
+        let large_value = known.upgrade().unwrap_or_else(|| Arc::new(new()));
+        *known = Arc::downgrade(&large_value);
         // Unlock before encoding, which takes milliseconds and must not block the watchers of other values.
         drop(by_version);
-        long.text.get_or_init(|| {
+        large_value.text.get_or_init(|| {
             let mut text = Vec::with_capacity(encoded_len(key, version, value));
             write_text(&mut text, key, version, value).expect("a vector takes all bytes");
             self.bytes.fetch_add(text.len(), Relaxed);
             text.into()
         });
-        long
+        large_value
     }
 }
 
@@ -132,11 +132,11 @@ mod tests {
         for piece in [&b"plain"[..], &all_bytes, b"\"\n\0\xc3\xa9", b"\xff\xc3(\xf0\x9f\0"] {
             let key = Bytes::from_static(b"k\xff");
             let value = Bytes::from(piece.repeat(LIST_PAGE_BYTES.get() / piece.len() + 1));
-            let long_values = LargeValueCache::default();
-            let announced = long_values.unshared_bytes(&key, 7, &value);
+            let cache = LargeValueCache::default();
+            let announced = cache.unshared_bytes(&key, 7, &value);
             let event = Event::Put { key, value, version: 7, ttl_ms: Some(5), listed: true };
-            let (long, rest) = long_values.encode_event(&event);
-            let text = long.as_ref().unwrap().text();
+            let (large_value, rest) = cache.encode_event(&event);
+            let text = large_value.as_ref().unwrap().text();
             let fields = |lines: &[u8]| {
                 serde_json::from_slice::<serde_json::Value>(lines.strip_prefix(b"event: put\ndata: ").unwrap()).unwrap()
             };

@@ -120,7 +120,7 @@ impl Watches {
 
 /// Returns an error unless `ranges` is non-empty and `caller` may read all of it.
 fn require_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Error> {
-    let denied = |why| Error::denied(format!("{why}, by the user {:?}", caller.name()));
+    let denied = |reason| Error::denied(format!("{reason}, by the user {:?}", caller.name()));
     for range in ranges {
         if !range.subtract(caller.readable(range.clone())?).is_empty() {
             return Err(denied("not all keys of this watch may be read"));

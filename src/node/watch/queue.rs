@@ -189,7 +189,7 @@ impl QueueEntry {
     fn bytes(&self) -> usize {
         match self {
             QueueEntry::Change(item) | QueueEntry::Row(item) => {
-                item.bytes() + item.large_value.as_ref().map_or(0, |long| long.text().len())
+                item.bytes() + item.large_value.as_ref().map_or(0, |large_value| large_value.text().len())
             }
             _ => EVENT_OVERHEAD_BYTES,
         }
@@ -218,12 +218,12 @@ impl WatcherQueue {
         WatcherQueue { state: Mutex::default(), changed: Notify::new(), memory }
     }
 
-    /// Appends an entry, or evicts the watcher if its backlog from earlier store responses exceeds the limit. `round`
+    /// Appends an entry, or evicts the watcher if its backlog from earlier store responses exceeds the limit. `response_seq`
     /// is the sequence number of the response that produced `entry`. The limit is not checked within one response,
     /// because even the fastest watcher receives a whole response at once.
-    pub(super) fn push(&self, entry: QueueEntry, round: u64) {
+    pub(super) fn push(&self, entry: QueueEntry, response_seq: u64) {
         let mut state = lock(&self.state);
-        let is_first = std::mem::replace(&mut state.response_seq, round) != round;
+        let is_first = std::mem::replace(&mut state.response_seq, response_seq) != response_seq;
         if is_first && state.bytes > self.memory.queue_bytes_max {
             drop(state);
             return self.evict();
@@ -249,8 +249,8 @@ impl WatcherQueue {
     }
 
     /// Closes the queue to new entries. If it is already closed, the first reason is kept.
-    pub(super) fn close(&self, code: Code, why: &Arc<str>) {
-        lock(&self.state).close_reason.get_or_insert_with(|| (code, why.clone()));
+    pub(super) fn close(&self, code: Code, reason: &Arc<str>) {
+        lock(&self.state).close_reason.get_or_insert_with(|| (code, reason.clone()));
         self.changed.notify_one();
     }
 

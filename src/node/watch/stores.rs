@@ -128,30 +128,30 @@ impl WatchStoreClient {
         });
         let mut spans: Vec<_> = pieces.take(POLL_SPANS_MAX.get()).collect();
         let first = spans.first().expect("the watcher is behind").range.clone();
-        let mut news = Vec::new();
+        let mut updates = Vec::new();
         if let Some(store) = self.router.likely_leader(&first.start) {
             spans.retain(|span| span.range == first || self.router.likely_leader(&span.range.start) == Some(store));
-            let mut forgotten = None;
+            let mut compacted = None;
             for part in self.poll(store, spans.clone(), Duration::ZERO, false).await.into_iter().flatten() {
                 let from = spans[part.span as usize].revision;
                 match part.outcome {
-                    PollOutcome::Changes(_, to) if to > from => news.push((from, part)),
+                    PollOutcome::Changes(_, to) if to > from => updates.push((from, part)),
                     PollOutcome::Changes(..) => {}
                     PollOutcome::Compacted => {
-                        forgotten = forgotten.or(Some(Span { range: part.range, revision: from }))
+                        compacted = compacted.or(Some(Span { range: part.range, revision: from }))
                     }
                     PollOutcome::Elsewhere(route) => {
                         _ = self.router.record_redirect(&part.range.start, store, route.as_deref())
                     }
                 }
             }
-            if let Some(span) = forgotten.filter(|_| news.is_empty()) {
-                news.extend(self.poll_all_replicas(&span).await.into_iter().map(|part| (span.revision, part)));
+            if let Some(span) = compacted.filter(|_| updates.is_empty()) {
+                updates.extend(self.poll_all_replicas(&span).await.into_iter().map(|part| (span.revision, part)));
             }
         }
-        if news.is_empty() {
+        if updates.is_empty() {
             self.router.list(&first, 0).await?;
         }
-        Ok(news)
+        Ok(updates)
     }
 }

@@ -57,7 +57,7 @@ fn events(token: Token, entries: &[QueueEntry]) -> Vec<Event> {
 
 fn entries(changes: &[ChangeEvent]) -> Vec<QueueEntry> {
     let part = Arc::new(range(0, KEYS));
-    let item = |(place, change)| EncodedEvent::from_change(change, changes.get(place + 1), &part, &memory());
+    let item = |(index, change)| EncodedEvent::from_change(change, changes.get(index + 1), &part, &memory());
     changes.iter().enumerate().map(|change| QueueEntry::Change(Arc::new(item(change)))).collect()
 }
 
@@ -100,8 +100,8 @@ proptest! {
         let (all, tokens): (Vec<_>, Vec<_>) = messages(token(revisions.iter().copied().map(Some), false), &entries)
             .into_iter().map(|(message, token)| (message.event, token)).unzip();
         prop_assert_eq!(removed(&all), expected.clone());
-        for (place, token) in tokens.into_iter().enumerate() {
-            prop_assert_eq!([removed(&all[..=place]), removed(&events(token, &entries))].concat(), expected.clone());
+        for (index, token) in tokens.into_iter().enumerate() {
+            prop_assert_eq!([removed(&all[..=index]), removed(&events(token, &entries))].concat(), expected.clone());
         }
     }
 }
@@ -129,8 +129,8 @@ fn a_list_resumes_after_its_last_row_and_hides_earlier_changes() {
         sent.iter().map(|(message, _)| message.event.name()).collect::<Vec<_>>(),
         ["put", "put", "listed", "delete"]
     );
-    let unlisted = |place: usize| {
-        WatchCursor::new(sent[place].1.clone(), Vec::new()).next_unlisted_range().map(|range| range.start)
+    let unlisted = |index: usize| {
+        WatchCursor::new(sent[index].1.clone(), Vec::new()).next_unlisted_range().map(|range| range.start)
     };
     assert_eq!([0, 1, 2].map(unlisted), [Some(vec![5, 0]), Some(vec![9, 0]), None]);
 }

@@ -76,7 +76,7 @@ pub struct Watcher {
 /// instead.
 fn reveals_reserved_key(entry: &QueueEntry) -> bool {
     match entry {
-        QueueEntry::Change(item) => is_reserved_key(&item.keys.start),
+        QueueEntry::Change(event) => is_reserved_key(&event.keys.start),
         QueueEntry::Progress(spans) => spans.iter().any(|span| has_reserved_boundary(&span.range)),
         QueueEntry::Gap(gap) => has_reserved_boundary(&gap.range),
         QueueEntry::Row(_) | QueueEntry::PageEnd(_) => false,
@@ -91,9 +91,9 @@ fn has_reserved_boundary(range: &KeyRange) -> bool {
 struct WatchCloseReason(Code, String);
 
 impl From<Error> for WatchCloseReason {
-    fn from(failure: Error) -> WatchCloseReason {
-        let is_forbidden = failure.is(Cause::Denied) || failure.is(Cause::Unauthenticated);
-        WatchCloseReason(if is_forbidden { Code::Forbidden } else { Code::Unavailable }, failure.to_string())
+    fn from(error: Error) -> WatchCloseReason {
+        let is_forbidden = error.is(Cause::Denied) || error.is(Cause::Unauthenticated);
+        WatchCloseReason(if is_forbidden { Code::Forbidden } else { Code::Unavailable }, error.to_string())
     }
 }
 
@@ -198,8 +198,8 @@ impl Watcher {
                 return Ok(());
             }
             self.page_permit = None;
-            if let Some((code, why)) = self.subscription.queue.close_reason() {
-                return Err(WatchCloseReason(code, why.to_string()));
+            if let Some((code, reason)) = self.subscription.queue.close_reason() {
+                return Err(WatchCloseReason(code, reason.to_string()));
             }
             // Boxed, so that the task of an idle watcher stays small.
             if self.cursor.needs_catch_up() {
@@ -287,9 +287,9 @@ impl Watcher {
         // Reserve the large values first, so that a watcher that waits for their memory does not hold a page permit
         // that others need.
         let both = async { (pools.large_values.reserve(self.bytes_to_reserve).await, pools.pages.reserve(1).await) };
-        let (for_long_values, page) = within(env, self.next_position_at.since(env.now()), both).await?;
+        let (large_value_memory, page) = within(env, self.next_position_at.since(env.now()), both).await?;
         self.page_permit = Some(page);
-        Some(for_long_values)
+        Some(large_value_memory)
     }
 
     /// Runs `request` under a fetch permit, which covers the response's memory until the caller has accounted for it.
@@ -300,12 +300,12 @@ impl Watcher {
     ) -> impl Future<Output = (F::Output, Option<Reservation>)> + use<F> {
         let watches = self.watches.clone();
         async move {
-            let place = watches.pools.fetches.reserve(1).await;
+            let permit = watches.pools.fetches.reserve(1).await;
             let mut request = pin!(request);
             if let Some(page) = within(watches.router.env(), FETCH_PERMIT_TIMEOUT, &mut request).await {
-                return (page, Some(place));
+                return (page, Some(permit));
             }
-            drop(place);
+            drop(permit);
             (request.await, None)
         }
     }
@@ -332,10 +332,10 @@ impl Watcher {
         }
         let reserved = Arc::new(reserved);
         for entry in &self.fetched {
-            if let QueueEntry::Row(item) | QueueEntry::Change(item) = entry
-                && let Some(long) = &item.large_value
+            if let QueueEntry::Row(event) | QueueEntry::Change(event) = entry
+                && let Some(large_value) = &event.large_value
             {
-                long.reservation.get_or_init(|| reserved.clone());
+                large_value.reservation.get_or_init(|| reserved.clone());
             }
         }
     }
@@ -343,7 +343,7 @@ impl Watcher {
     /// Fetches the next page of the initial list into `fetched`.
     async fn fetch_list_page(&mut self, range: KeyRange) -> Result<(), Error> {
         if let Some(mut reserved) = self.reserve_page().await {
-            let (page, _place) = self.fetch_with_permit(self.watches.router.list(&range, PAGE_ROWS.get())).await;
+            let (page, _permit) = self.fetch_with_permit(self.watches.router.list(&range, PAGE_ROWS.get())).await;
             buggify!(Watches, "watch-list-late", page);
             let ListedPage { rows, span } = page?;
             let has_reached =
@@ -353,8 +353,8 @@ impl Watcher {
                 return Ok(());
             }
             let memory = &self.watches.feeds.memory.clone();
-            let long = rows.iter().map(|(key, row)| memory.large_values.unshared_bytes(key, row.version, &row.value));
-            if self.reserve_large_values(&mut reserved, long.sum()) {
+            let large_bytes = rows.iter().map(|(key, row)| memory.large_values.unshared_bytes(key, row.version, &row.value));
+            if self.reserve_large_values(&mut reserved, large_bytes.sum()) {
                 let page = Arc::new(span.range.clone());
                 let rows = rows
                     .into_iter()
@@ -373,19 +373,19 @@ impl Watcher {
         let Some(mut reserved) = self.reserve_page().await else { return Ok(()) };
         let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;
         loop {
-            let (news, place) =
+            let (updates, permit) =
                 self.fetch_with_permit(self.watches.stores.catch_up(self.cursor.catch_up_spans())).await;
-            buggify!(Watches, "watch-catch-up-late", news);
-            let news = news?;
-            if !news.is_empty() {
-                let long_bytes = news.iter().map(|(_, part)| self.unshared_bytes(&part.outcome)).sum();
-                if self.reserve_large_values(&mut reserved, long_bytes) {
-                    news.into_iter().for_each(|(from, part)| self.enqueue_fetched(from, part));
+            buggify!(Watches, "watch-catch-up-late", updates);
+            let updates = updates?;
+            if !updates.is_empty() {
+                let large_bytes = updates.iter().map(|(_, part)| self.unshared_bytes(&part.outcome)).sum();
+                if self.reserve_large_values(&mut reserved, large_bytes) {
+                    updates.into_iter().for_each(|(from, part)| self.enqueue_fetched(from, part));
                     self.attach_reservation(reserved);
                 }
                 return Ok(());
             }
-            drop(place);
+            drop(permit);
             if self.watches.router.env().now() >= deadline {
                 return Err(Error::new(
                     Cause::Unavailable,
@@ -396,12 +396,12 @@ impl Watcher {
         }
     }
 
-    /// Returns the encoded size of the large values in `news` that no other watcher already holds.
-    fn unshared_bytes(&self, news: &PollOutcome) -> usize {
-        let PollOutcome::Changes(changes, _) = news else { return 0 };
-        let long_values = &self.watches.feeds.memory.large_values;
+    /// Returns the encoded size of the large values in `outcome` that no other watcher already holds.
+    fn unshared_bytes(&self, outcome: &PollOutcome) -> usize {
+        let PollOutcome::Changes(changes, _) = outcome else { return 0 };
+        let large_values = &self.watches.feeds.memory.large_values;
         let bytes = changes.iter().map(|change| match &change.kind {
-            ChangeKind::Put { value, version, .. } => long_values.unshared_bytes(&change.key, *version, value),
+            ChangeKind::Put { value, version, .. } => large_values.unshared_bytes(&change.key, *version, value),
             _ => 0,
         });
         bytes.sum()
@@ -415,9 +415,9 @@ impl Watcher {
         };
         let part = Arc::new(range.clone());
         let memory = &self.watches.feeds.memory;
-        for (place, change) in changes.iter().enumerate() {
-            let item = EncodedEvent::from_change(change, changes.get(place + 1), &part, memory);
-            self.fetched.push_back(QueueEntry::Change(Arc::new(item)));
+        for (index, change) in changes.iter().enumerate() {
+            let event = EncodedEvent::from_change(change, changes.get(index + 1), &part, memory);
+            self.fetched.push_back(QueueEntry::Change(Arc::new(event)));
         }
         self.fetched.push_back(QueueEntry::Progress([Span { range, revision }].into()));
     }

@@ -34,32 +34,32 @@ impl ConsistentSnapshotCoordinator {
             .await;
         let have_all_responded =
             replies.iter().all(|reply| !matches!(reply, None | Some(ConsistentSnapshotReply::RetryLater(_))));
-        let mut all = ConsistentSnapshotRevisions { stores: Vec::new(), shard_views: Vec::new(), times: Vec::new() };
+        let mut revisions = ConsistentSnapshotRevisions { stores: Vec::new(), shard_views: Vec::new(), times: Vec::new() };
         for reply in replies {
-            let (store, incarnation, pieces, times) = match reply {
-                Some(ConsistentSnapshotReply::Revisions(store, incarnation, pieces)) => {
-                    (store, incarnation, pieces, Vec::new())
+            let (store, incarnation, shard_views, times) = match reply {
+                Some(ConsistentSnapshotReply::Revisions(store, incarnation, shard_views)) => {
+                    (store, incarnation, shard_views, Vec::new())
                 }
-                Some(ConsistentSnapshotReply::StampedRevisions(store, incarnation, pieces, times)) => {
-                    (store, incarnation, pieces, times)
+                Some(ConsistentSnapshotReply::StampedRevisions(store, incarnation, shard_views, times)) => {
+                    (store, incarnation, shard_views, times)
                 }
                 _ => continue,
             };
-            all.stores.push((store, incarnation));
-            all.shard_views.extend(pieces);
-            all.times.extend(times);
+            revisions.stores.push((store, incarnation));
+            revisions.shard_views.extend(shard_views);
+            revisions.times.extend(times);
         }
-        all.shard_views.sort_by(|one, other| one.range.start.cmp(&other.range.start));
+        revisions.shard_views.sort_by(|one, other| one.range.start.cmp(&other.range.start));
         // Remove duplicates, because two addresses may lead to the same store.
-        all.shard_views.dedup();
+        revisions.shard_views.dedup();
         if !KeyRange::all()
-            .subtract(all.shard_views.iter().map(|shard_view| shard_view.range.clone()).collect())
+            .subtract(revisions.shard_views.iter().map(|shard_view| shard_view.range.clone()).collect())
             .is_empty()
         {
-            let silent = Error::new(Cause::Unavailable, "a store that has a part of the cut does not answer");
-            return Err(if have_all_responded { expired_error() } else { silent });
+            let unavailable = Error::new(Cause::Unavailable, "a store that has a part of the cut does not answer");
+            return Err(if have_all_responded { expired_error() } else { unavailable });
         }
-        for shard_view in &mut all.shard_views {
+        for shard_view in &mut revisions.shard_views {
             while let Some(from) = shard_view.more_locks_from.take() {
                 let step = ConsistentSnapshotStep::LockedKeys(KeyRange {
                     start: from.to_vec(),
@@ -73,7 +73,7 @@ impl ConsistentSnapshotCoordinator {
                 shard_view.more_locks_from = page.next.filter(|next| shard_view.range.contains(next));
             }
         }
-        Ok(all)
+        Ok(revisions)
     }
 
     /// Returns the first keys in `range` that changed between the revision `after` and a consistent snapshot. `range`

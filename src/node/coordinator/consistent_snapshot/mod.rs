@@ -134,23 +134,23 @@ impl ConsistentSnapshotCoordinator {
             let deadline = self.router.env().now() + self.router.deadline();
             let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
             loop {
-                let why = match self.try_snapshot(needed, user, is_admin, deadline).await {
+                let reason = match self.try_snapshot(needed, user, is_admin, deadline).await {
                     Ok(snapshot) => return Ok(snapshot),
-                    Err(why) => why,
+                    Err(reason) => reason,
                 };
                 probe!(ConsistentSnapshots, "a cut lacks a piece and begins again");
-                self.back_off(&mut backoff, deadline, &why).await?;
+                self.back_off(&mut backoff, deadline, &reason).await?;
             }
         })
     }
 
-    /// Sleeps before the next snapshot attempt. Fails with `why`, the last attempt's error, if the next one could not
+    /// Sleeps before the next snapshot attempt. Fails with `reason`, the last attempt's error, if the next one could not
     /// finish before `deadline`.
-    async fn back_off(&self, backoff: &mut Backoff, deadline: Instant, why: &str) -> Result<(), Error> {
+    async fn back_off(&self, backoff: &mut Backoff, deadline: Instant, reason: &str) -> Result<(), Error> {
         let wait = self.router.rng().jitter(backoff.next_delay());
         if self.router.env().now() + wait + self.shortest_pause() >= deadline {
-            let why = format!("the consistent snapshot of all shards has timed out: {why}");
-            return Err(Error::new(Cause::Unavailable, why));
+            let reason = format!("the consistent snapshot of all shards has timed out: {reason}");
+            return Err(Error::new(Cause::Unavailable, reason));
         }
         self.router.env().sleep(wait).await;
         Ok(())
@@ -165,20 +165,20 @@ impl ConsistentSnapshotCoordinator {
         deadline: Instant,
     ) -> Result<ConsistentSnapshotId, String> {
         let snapshot = ConsistentSnapshotId::new(self.router.rng().id(), user);
-        let taken =
+        let attempt =
             match self.pause_and_resume(snapshot, |length| ConsistentSnapshotStep::Pause(length, is_admin)).await {
-                Ok(taken) => taken,
-                Err(PauseRefusal::RetryLater(why)) => return Err(why),
+                Ok(attempt) => attempt,
+                Err(PauseRefusal::RetryLater(reason)) => return Err(reason),
                 Err(PauseRefusal::UseShared) => return self.copy_shared(needed, user, is_admin, deadline).await,
             };
-        let is_complete = taken.shard_views.covers(needed);
-        self.adapt_pause(&taken, is_complete);
+        let is_complete = attempt.shard_views.covers(needed);
+        self.adapt_pause(&attempt, is_complete);
         if !is_complete {
-            let why = taken.why_incomplete();
-            self.send_in_background(taken.stores, snapshot, ConsistentSnapshotStep::Release);
-            return Err(why);
+            let reason = attempt.why_incomplete();
+            self.send_in_background(attempt.stores, snapshot, ConsistentSnapshotStep::Release);
+            return Err(reason);
         }
-        lock(&self.cache).insert(snapshot, taken.shard_views, self.router.env().now());
+        lock(&self.cache).insert(snapshot, attempt.shard_views, self.router.env().now());
         Ok(snapshot)
     }
 
@@ -204,9 +204,9 @@ impl ConsistentSnapshotCoordinator {
     /// Returns the address of the store that holds `key` in the consistent snapshot. Also sends a keep-alive to all
     /// stores if one is due, so that the snapshot does not expire while it is being read.
     async fn locate_key(&self, snapshot: ConsistentSnapshotId, key: &[u8]) -> Result<String, Error> {
-        let known = lock(&self.cache).touch(snapshot, key, self.router.env().now());
-        if let Some((address, is_due)) = known {
-            if is_due {
+        let cached = lock(&self.cache).touch(snapshot, key, self.router.env().now());
+        if let Some((address, needs_keep_alive)) = cached {
+            if needs_keep_alive {
                 self.send_in_background(self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ShardViews);
             }
             return Ok(address);
@@ -231,8 +231,8 @@ impl ConsistentSnapshotCoordinator {
         let address = self.locate_key(snapshot, key).await?;
         match self.call_store(&address, snapshot, step, self.router.deadline()).await {
             None => Err(Error::new(Cause::Unavailable, "the store that has this part of the cut does not answer")),
-            Some(ConsistentSnapshotReply::RetryLater(why)) => Err(Error::new(Cause::Unavailable, why)),
-            Some(ConsistentSnapshotReply::Lost(why)) => Err(Error::new(Cause::ValueLost, why)),
+            Some(ConsistentSnapshotReply::RetryLater(reason)) => Err(Error::new(Cause::Unavailable, reason)),
+            Some(ConsistentSnapshotReply::Lost(reason)) => Err(Error::new(Cause::ValueLost, reason)),
             Some(ConsistentSnapshotReply::NotFound) => Err(expired_error()),
             Some(ConsistentSnapshotReply::StampedPage(page, stamp)) => {
                 Ok(ConsistentSnapshotReply::Page(ConsistentSnapshotPage { stamp: Some(stamp), ..page }))
@@ -367,10 +367,10 @@ impl ConsistentSnapshotCoordinator {
 
 /// Applies `change` to an `old` value and its remaining TTL. Returns `None` if the key does not exist afterwards.
 fn apply_change(old: Option<(Bytes, Option<u64>)>, change: &Change) -> Option<(Bytes, Option<u64>)> {
-    let left = |ttl: &Ttl| ttl.expiry(old.as_ref().and_then(|(_, left)| *left), 0);
+    let remaining_ttl = |ttl: &Ttl| ttl.expiry(old.as_ref().and_then(|(_, remaining_ttl)| *remaining_ttl), 0);
     match change {
-        Change::Put(value, ttl) => Some((value.clone(), left(ttl))),
-        Change::Keep(ttl) => old.as_ref().map(|(value, _)| (value.clone(), left(ttl))),
+        Change::Put(value, ttl) => Some((value.clone(), remaining_ttl(ttl))),
+        Change::Keep(ttl) => old.as_ref().map(|(value, _)| (value.clone(), remaining_ttl(ttl))),
         Change::Remove => None,
     }
 }

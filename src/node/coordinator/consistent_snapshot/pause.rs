@@ -75,17 +75,17 @@ impl ConsistentSnapshotCoordinator {
     }
 
     pub(super) fn next_pause(&self) -> Duration {
-        let learnt = lock(&self.pacing).pause;
-        self.shortest_pause().max(learnt)
+        let learned = lock(&self.pacing).pause;
+        self.shortest_pause().max(learned)
     }
 
     /// Returns the addresses of the stores to include in a snapshot, and those of the unresponsive stores to skip.
     /// Waiting for an unresponsive store would prolong the other stores' write pause, and with it the cooldown in which
     /// they refuse the next pause.
     pub(super) fn stores_to_pause_and_skip(&self) -> (Vec<String>, Vec<String>) {
-        let silent = lock(&self.pacing).unresponsive_stores.clone();
-        let is_present = |address: &String| !(silent.contains(address) && self.router.is_unresponsive_at(address));
-        self.router.store_addresses().into_iter().partition(is_present)
+        let unresponsive = lock(&self.pacing).unresponsive_stores.clone();
+        let is_responsive = |address: &String| !(unresponsive.contains(address) && self.router.is_unresponsive_at(address));
+        self.router.store_addresses().into_iter().partition(is_responsive)
     }
 
     /// Pauses writes on the stores, then resumes them and collects their shard views. `pause_step` builds the request
@@ -96,11 +96,11 @@ impl ConsistentSnapshotCoordinator {
         pause_step: impl Fn(Duration) -> ConsistentSnapshotStep,
     ) -> Result<SnapshotAttempt, PauseRefusal> {
         let pause = self.next_pause();
-        let (present, mut unresponsive_stores) = self.stores_to_pause_and_skip();
+        let (responsive, mut unresponsive_stores) = self.stores_to_pause_and_skip();
         let step = pause_step(pause);
-        let began = self.router.env().now();
+        let started_at = self.router.env().now();
         let mut replies = FuturesUnordered::new();
-        for address in &present {
+        for address in &responsive {
             let reply = self.call_store(address, snapshot, step.clone(), pause * 7 / 10);
             replies.push(async move { (address, reply.await) });
         }
@@ -109,20 +109,20 @@ impl ConsistentSnapshotCoordinator {
         let mut slowest_response = Duration::ZERO;
         while let Some((address, reply)) = replies.next().await {
             let has_paused = reply == Some(ConsistentSnapshotReply::Paused);
-            let refused = match reply {
-                Some(ConsistentSnapshotReply::RetryLater(why)) => Some(PauseRefusal::RetryLater(why)),
+            let refusal = match reply {
+                Some(ConsistentSnapshotReply::RetryLater(reason)) => Some(PauseRefusal::RetryLater(reason)),
                 Some(ConsistentSnapshotReply::UseShared) => Some(PauseRefusal::UseShared),
                 _ => None,
             };
             // Abort without waiting for the other replies. A store that completed its pause would refuse another one
             // for a cooldown, and so would fail the retry just when the refusing store is ready.
-            if let Some(refused) = refused {
-                self.send_in_background(present.clone(), snapshot, ConsistentSnapshotStep::Release);
-                return Err(refused);
+            if let Some(refusal) = refusal {
+                self.send_in_background(responsive.clone(), snapshot, ConsistentSnapshotStep::Release);
+                return Err(refusal);
             }
             // Ignore the time of an unresponsive store, because a longer pause would not help it.
             if has_paused || !self.router.is_unresponsive_at(address) {
-                slowest_response = self.router.env().now().since(began);
+                slowest_response = self.router.env().now().since(started_at);
             }
             planted!(CountLatePause, let has_paused = true);
             if has_paused { &mut stores } else { &mut late }.push(address.clone());
@@ -138,16 +138,16 @@ impl ConsistentSnapshotCoordinator {
 
     /// Sets the length of the next pause from this attempt's outcome, and returns whether it grew. The pause shrinks
     /// only slowly, because a store that had no write in flight this time may have one next time.
-    pub(super) fn adapt_pause(&self, taken: &SnapshotAttempt, is_complete: bool) -> bool {
+    pub(super) fn adapt_pause(&self, attempt: &SnapshotAttempt, is_complete: bool) -> bool {
         let next = if is_complete {
-            (taken.slowest_response * PAUSE_GROWTH_FACTOR).clamp(taken.pause * 7 / 8, taken.pause)
-        } else if taken.was_pause_too_short() {
-            (taken.pause * PAUSE_GROWTH_FACTOR).min(self.pause_max)
+            (attempt.slowest_response * PAUSE_GROWTH_FACTOR).clamp(attempt.pause * 7 / 8, attempt.pause)
+        } else if attempt.was_pause_too_short() {
+            (attempt.pause * PAUSE_GROWTH_FACTOR).min(self.pause_max)
         } else {
-            taken.pause
+            attempt.pause
         };
-        probe!(ConsistentSnapshots, next > taken.pause, "the pause of a cut grows");
+        probe!(ConsistentSnapshots, next > attempt.pause, "the pause of a cut grows");
         lock(&self.pacing).pause = next;
-        next > taken.pause
+        next > attempt.pause
     }
 }

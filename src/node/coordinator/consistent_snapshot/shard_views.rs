@@ -23,14 +23,14 @@ pub(super) struct ShardViewLocations(BTreeMap<Vec<u8>, (KeyRange, String)>);
 impl ShardViewLocations {
     /// Collects the shard views listed in the `replies` from the stores at `addresses`.
     pub fn new(addresses: &[String], replies: Vec<Option<ConsistentSnapshotReply>>) -> ShardViewLocations {
-        let mut pieces = ShardViewLocations::default();
+        let mut shard_views = ShardViewLocations::default();
         for (address, reply) in addresses.iter().zip(replies) {
             if let Some(ConsistentSnapshotReply::ShardViews(ranges)) = reply {
-                pieces.0.extend(ranges.into_iter().map(|range| (range.start.clone(), (range, address.clone()))));
+                shard_views.0.extend(ranges.into_iter().map(|range| (range.start.clone(), (range, address.clone()))));
             }
         }
-        invariant!(pieces.0.values().is_sorted_by(|(a, _), (b, _)| !a.overlaps(b)), "the pieces of a cut overlap");
-        pieces
+        invariant!(shard_views.0.values().is_sorted_by(|(a, _), (b, _)| !a.overlaps(b)), "the pieces of a cut overlap");
+        shard_views
     }
 
     pub fn find(&self, key: &[u8]) -> Option<&(KeyRange, String)> {
@@ -79,7 +79,7 @@ impl ConsistentSnapshotCache {
     fn entry(&mut self, snapshot: ConsistentSnapshotId, now: Instant) -> &mut CachedSnapshot {
         if self.0.len() >= CACHED_SNAPSHOTS_MAX.get()
             && !self.0.contains_key(&snapshot)
-            && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, known)| known.last_keep_alive)
+            && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, cached)| cached.last_keep_alive)
         {
             self.0.remove(&oldest);
         }
@@ -95,30 +95,30 @@ impl ConsistentSnapshotCache {
     pub fn insert(
         &mut self,
         snapshot: ConsistentSnapshotId,
-        pieces: ShardViewLocations,
+        shard_views: ShardViewLocations,
         now: Instant,
     ) -> Arc<ShardViewLocations> {
-        let known = self.entry(snapshot, now);
-        known.shard_views = Arc::new(pieces);
-        known.last_keep_alive = now;
-        known.shard_views.clone()
+        let cached = self.entry(snapshot, now);
+        cached.shard_views = Arc::new(shard_views);
+        cached.last_keep_alive = now;
+        cached.shard_views.clone()
     }
 
     /// Registers a scan as a reader of a shared snapshot, and caches the shard views that it needs. The scan must call
     /// [`Self::remove_reader`] afterwards.
-    pub fn add_reader(&mut self, snapshot: ConsistentSnapshotId, pieces: Vec<(KeyRange, String)>, now: Instant) {
-        let known = self.entry(snapshot, now);
-        known.reader_count += 1;
-        Arc::make_mut(&mut known.shard_views)
+    pub fn add_reader(&mut self, snapshot: ConsistentSnapshotId, shard_views: Vec<(KeyRange, String)>, now: Instant) {
+        let cached = self.entry(snapshot, now);
+        cached.reader_count += 1;
+        Arc::make_mut(&mut cached.shard_views)
             .0
-            .extend(pieces.into_iter().map(|shard_view| (shard_view.0.start.clone(), shard_view)));
+            .extend(shard_views.into_iter().map(|shard_view| (shard_view.0.start.clone(), shard_view)));
     }
 
     /// Unregisters a scan from a shared snapshot, and removes the snapshot from the cache after its last scan. Shared
     /// snapshots are so frequent that they would otherwise evict all others.
     pub fn remove_reader(&mut self, snapshot: ConsistentSnapshotId) {
         match self.0.get_mut(&snapshot) {
-            Some(known) if known.reader_count > 1 => known.reader_count -= 1,
+            Some(cached) if cached.reader_count > 1 => cached.reader_count -= 1,
             _ => self.remove(snapshot),
         }
     }
@@ -133,7 +133,7 @@ impl ConsistentSnapshotCache {
         let last = self
             .0
             .get(&snapshot)
-            .and_then(|known| known.shard_views.0.range::<Vec<u8>, _>((Bound::Unbounded, end)).next_back());
+            .and_then(|cached| cached.shard_views.0.range::<Vec<u8>, _>((Bound::Unbounded, end)).next_back());
         last.map_or(&range.start, |(start, _)| start.max(&range.start)).clone()
     }
 
@@ -141,11 +141,11 @@ impl ConsistentSnapshotCache {
     /// a keep-alive to all stores.
     pub fn touch(&mut self, snapshot: ConsistentSnapshotId, key: &[u8], now: Instant) -> Option<(String, bool)> {
         let CachedSnapshot { shard_views, last_keep_alive, .. } = self.0.get_mut(&snapshot)?;
-        let is_due = now.since(*last_keep_alive) >= KEEP_ALIVE_INTERVAL;
-        if is_due {
+        let needs_keep_alive = now.since(*last_keep_alive) >= KEEP_ALIVE_INTERVAL;
+        if needs_keep_alive {
             *last_keep_alive = now;
         }
-        Some((shard_views.find(key)?.1.clone(), is_due))
+        Some((shard_views.find(key)?.1.clone(), needs_keep_alive))
     }
 }
 
@@ -155,20 +155,20 @@ mod tests {
 
     #[test]
     fn reading_a_snapshot_sends_one_keep_alive_and_prevents_eviction() {
-        let pieces = || {
+        let shard_views = || {
             ShardViewLocations::new(
                 &["a".into()],
                 vec![Some(ConsistentSnapshotReply::ShardViews(vec![KeyRange::default()]))],
             )
         };
-        let mut known = ConsistentSnapshotCache::default();
+        let mut cache = ConsistentSnapshotCache::default();
         for id in 1..=CACHED_SNAPSHOTS_MAX.get() as u64 {
-            known.insert(ConsistentSnapshotId(id), pieces(), Instant::default());
+            cache.insert(ConsistentSnapshotId(id), shard_views(), Instant::default());
         }
         let now = Instant::default() + KEEP_ALIVE_INTERVAL;
-        assert_eq!(known.touch(ConsistentSnapshotId(1), b"k", now), Some(("a".into(), true)));
-        known.insert(ConsistentSnapshotId(100), pieces(), now);
-        assert_eq!(known.touch(ConsistentSnapshotId(1), b"k", now), Some(("a".into(), false)));
-        assert_eq!(known.touch(ConsistentSnapshotId(2), b"k", now), None);
+        assert_eq!(cache.touch(ConsistentSnapshotId(1), b"k", now), Some(("a".into(), true)));
+        cache.insert(ConsistentSnapshotId(100), shard_views(), now);
+        assert_eq!(cache.touch(ConsistentSnapshotId(1), b"k", now), Some(("a".into(), false)));
+        assert_eq!(cache.touch(ConsistentSnapshotId(2), b"k", now), None);
     }
 }

@@ -87,11 +87,11 @@ impl ConsistentSnapshotCoordinator {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut host = self.choose_host();
         loop {
-            let why = match self.request_from_host(host.clone(), needed, deadline + self.longest_cooldown()).await {
-                Ok(share) => return Ok(share),
-                Err(why) => why,
+            let reason = match self.request_from_host(host.clone(), needed, deadline + self.longest_cooldown()).await {
+                Ok(handle) => return Ok(handle),
+                Err(reason) => reason,
             };
-            self.back_off(&mut backoff, deadline, &why).await?;
+            self.back_off(&mut backoff, deadline, &reason).await?;
             // Alternate between the host and this node. The host may be down, or cut off from a store that this node
             // can reach.
             host = if host.is_some() { None } else { self.choose_host() };
@@ -108,9 +108,9 @@ impl ConsistentSnapshotCoordinator {
             return None;
         }
         let store = self.router.store();
-        let own = self.router.address_book().stores.get(&store).map(|info| info.client_address.clone());
+        let own_address = self.router.address_book().stores.get(&store).map(|info| info.client_address.clone());
         let first = self.router.store_addresses().into_iter().find(|other| !self.router.is_unresponsive_at(other));
-        first.filter(|first| Some(first) != own.as_ref())
+        first.filter(|first| Some(first) != own_address.as_ref())
     }
 
     async fn request_from_host(
@@ -134,8 +134,8 @@ impl ConsistentSnapshotCoordinator {
                 SharedSnapshotHandle { coordinator, host, id }
             }));
         });
-        let left = deadline.since(self.router.env().now());
-        within(self.router.env(), left, receiver).await.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_message()))
+        let timeout = deadline.since(self.router.env().now());
+        within(self.router.env(), timeout, receiver).await.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_message()))
     }
 
     async fn call_host(&self, address: &str, needed: KeyRange) -> Result<SharedSnapshot, String> {
@@ -154,13 +154,13 @@ impl ConsistentSnapshotCoordinator {
         is_admin: bool,
         deadline: Instant,
     ) -> Result<ConsistentSnapshotId, String> {
-        let share = self.request_from_host(self.choose_host(), needed, deadline).await?;
+        let handle = self.request_from_host(self.choose_host(), needed, deadline).await?;
         let snapshot = ConsistentSnapshotId::new(self.router.rng().id(), user);
         let (stores, _) = self.stores_to_pause_and_skip();
-        let step = ConsistentSnapshotStep::Copy { shared: share.id, is_admin };
+        let step = ConsistentSnapshotStep::Copy { shared: handle.id, is_admin };
         let replies = self.call_stores(&stores, snapshot, step, self.router.rpc().extend_timeout(STEP_TIMEOUT)).await;
         let refusal = replies.iter().flatten().find_map(|reply| match reply {
-            ConsistentSnapshotReply::RetryLater(why) => Some(why.clone()),
+            ConsistentSnapshotReply::RetryLater(reason) => Some(reason.clone()),
             _ => None,
         });
         let shard_views = ShardViewLocations::new(&stores, replies);
@@ -177,12 +177,12 @@ impl ConsistentSnapshotCoordinator {
     pub async fn host_shared(&self, needed: KeyRange) -> Result<SharedSnapshot, String> {
         let (reply, receiver) = oneshot::channel();
         let was_serving = {
-            let mut hosting = lock(&self.host_state);
-            if hosting.waiting.len() >= WAITING_SCANS_MAX {
+            let mut host = lock(&self.host_state);
+            if host.waiting.len() >= WAITING_SCANS_MAX {
                 return Err(format!("{WAITING_SCANS_MAX} scans wait for it"));
             }
-            hosting.waiting.push(WaitingScan { needed, reply });
-            std::mem::replace(&mut hosting.is_serving, true)
+            host.waiting.push(WaitingScan { needed, reply });
+            std::mem::replace(&mut host.is_serving, true)
         };
         if !was_serving {
             self.router.env().spawn("take shared cuts", self.clone().run_host_loop());
@@ -193,13 +193,13 @@ impl ConsistentSnapshotCoordinator {
 
     /// Releases one reader's reference to a shared snapshot. After the last one, the stores free their views.
     pub fn release_shared(&self, id: ConsistentSnapshotId) {
-        let mut hosting = lock(&self.host_state);
-        let Some(place) = hosting.in_use.iter().position(|snapshot| snapshot.id == id) else { return };
-        hosting.in_use[place].readers -= 1;
-        if hosting.in_use[place].readers == 0
-            && let Some(TrackedSnapshot { stores, .. }) = hosting.in_use.remove(place)
+        let mut host = lock(&self.host_state);
+        let Some(index) = host.in_use.iter().position(|snapshot| snapshot.id == id) else { return };
+        host.in_use[index].readers -= 1;
+        if host.in_use[index].readers == 0
+            && let Some(TrackedSnapshot { stores, .. }) = host.in_use.remove(index)
         {
-            drop(hosting);
+            drop(host);
             self.send_in_background(stores, id, ConsistentSnapshotStep::Release);
         }
     }
@@ -209,11 +209,11 @@ impl ConsistentSnapshotCoordinator {
         while self.keep_serving() {
             let id = ConsistentSnapshotId::new(self.router.rng().id(), "");
             let is_announced = self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
-            let rest = if is_announced { self.announce(id).await } else { Duration::ZERO };
-            if rest.is_zero() {
+            let cooldown = if is_announced { self.announce(id).await } else { Duration::ZERO };
+            if cooldown.is_zero() {
                 self.take_for_waiters(id, is_announced).await;
             } else {
-                self.router.env().sleep(rest).await;
+                self.router.env().sleep(cooldown).await;
             }
         }
     }
@@ -221,10 +221,10 @@ impl ConsistentSnapshotCoordinator {
     /// Drops the cancelled scans, and returns whether any scan is still waiting. If not, records that the host loop has
     /// stopped.
     fn keep_serving(&self) -> bool {
-        let mut hosting = lock(&self.host_state);
-        hosting.waiting.retain(|waiter| !waiter.reply.is_closed());
-        hosting.is_serving = !hosting.waiting.is_empty();
-        hosting.is_serving
+        let mut host = lock(&self.host_state);
+        host.waiting.retain(|waiter| !waiter.reply.is_closed());
+        host.is_serving = !host.waiting.is_empty();
+        host.is_serving
     }
 
     /// Announces the shared snapshot `id` to the stores, and returns the time until all of them can pause their writes.
@@ -232,11 +232,11 @@ impl ConsistentSnapshotCoordinator {
     async fn announce(&self, id: ConsistentSnapshotId) -> Duration {
         let (stores, _) = self.stores_to_pause_and_skip();
         let replies = self.call_stores(&stores, id, ConsistentSnapshotStep::AnnounceShared, self.next_pause()).await;
-        let rests = replies.into_iter().filter_map(|reply| match reply {
-            Some(ConsistentSnapshotReply::RetryAfter(rest)) => Some(rest),
+        let cooldowns = replies.into_iter().filter_map(|reply| match reply {
+            Some(ConsistentSnapshotReply::RetryAfter(cooldown)) => Some(cooldown),
             _ => None,
         });
-        rests.max().unwrap_or_default()
+        cooldowns.max().unwrap_or_default()
     }
 
     /// Attempts one snapshot for the scans that are currently waiting. A scan that is not served keeps waiting if the
@@ -250,9 +250,9 @@ impl ConsistentSnapshotCoordinator {
                 ConsistentSnapshotStep::Pause(length, false)
             }
         };
-        let taken = match self.pause_and_resume(id, step).await {
-            Ok(taken) => taken,
-            Err(PauseRefusal::RetryLater(why)) if !is_announced => return fail_waiters(waiters, &why),
+        let attempt = match self.pause_and_resume(id, step).await {
+            Ok(attempt) => attempt,
+            Err(PauseRefusal::RetryLater(reason)) if !is_announced => return fail_waiters(waiters, &reason),
             Err(_) => {
                 lock(&self.host_state).waiting.extend(waiters);
                 let wait = self.router.rng().jitter(REFUSED_PAUSE_RETRY_DELAY);
@@ -260,17 +260,17 @@ impl ConsistentSnapshotCoordinator {
             }
         };
         let (served, unserved): (Vec<_>, Vec<_>) =
-            waiters.into_iter().partition(|waiter| taken.shard_views.covers(&waiter.needed));
+            waiters.into_iter().partition(|waiter| attempt.shard_views.covers(&waiter.needed));
         probe!(ConsistentSnapshots, served.len() > 1, "several scans share a cut");
-        if self.adapt_pause(&taken, unserved.is_empty()) {
+        if self.adapt_pause(&attempt, unserved.is_empty()) {
             lock(&self.host_state).waiting.extend(unserved);
         } else {
-            fail_waiters(unserved, &taken.why_incomplete());
+            fail_waiters(unserved, &attempt.why_incomplete());
         }
         // Count this task as a reader, so that the snapshot is not released before every waiter has received it.
-        self.track_readers(TrackedSnapshot { id, readers: served.len() + 1, stores: taken.stores });
+        self.track_readers(TrackedSnapshot { id, readers: served.len() + 1, stores: attempt.stores });
         for WaitingScan { needed, reply } in served {
-            if reply.send(Ok(SharedSnapshot { id, shard_views: taken.shard_views.overlapping(&needed) })).is_err() {
+            if reply.send(Ok(SharedSnapshot { id, shard_views: attempt.shard_views.overlapping(&needed) })).is_err() {
                 self.release_shared(id);
             }
         }
@@ -278,17 +278,17 @@ impl ConsistentSnapshotCoordinator {
     }
 
     fn track_readers(&self, snapshot: TrackedSnapshot) {
-        let mut hosting = lock(&self.host_state);
-        if hosting.in_use.len() == TRACKED_SNAPSHOTS_MAX {
-            hosting.in_use.pop_front();
+        let mut host = lock(&self.host_state);
+        if host.in_use.len() == TRACKED_SNAPSHOTS_MAX {
+            host.in_use.pop_front();
         }
-        hosting.in_use.push_back(snapshot);
+        host.in_use.push_back(snapshot);
     }
 }
 
-fn fail_waiters(waiters: Vec<WaitingScan>, why: &str) {
+fn fail_waiters(waiters: Vec<WaitingScan>, reason: &str) {
     for waiter in waiters {
-        let _ = waiter.reply.send(Err(why.to_owned()));
+        let _ = waiter.reply.send(Err(reason.to_owned()));
     }
 }
 

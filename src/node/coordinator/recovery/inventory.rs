@@ -51,27 +51,27 @@ impl ClusterInventory {
 
     /// Adds the replicas listed in the stores' health reports. Returns the shards that have a leader.
     pub fn add_health_reports(&mut self, responses: Vec<(StoreId, Result<Response, CallError>)>) -> BTreeSet<ShardId> {
-        let mut led = BTreeSet::new();
+        let mut led_shards = BTreeSet::new();
         for (store, response) in responses {
             let report = if let Ok(Response::HealthReport(report)) = response { report.store } else { None };
             let Some(report) = report.filter(|report| report.id == store) else {
                 self.replicas.retain(|other, replicas| *other != store || !replicas.is_empty());
                 continue;
             };
-            led.extend(report.led_shards.iter().map(|heartbeat| heartbeat.route.shard.id));
+            led_shards.extend(report.led_shards.iter().map(|heartbeat| heartbeat.route.shard.id));
             let own = report.led_shards.into_iter().map(|heartbeat| heartbeat.route.shard).chain(report.leaderless);
             let replicas = self.replicas.entry(store).or_default();
             replicas.extend(own);
             self.knowledge.shards.extend(replicas.iter().cloned());
         }
-        led
+        led_shards
     }
 
     pub fn add_response(&mut self, response: Response) {
         match response {
             Response::Inventory(inventory) => self.add(*inventory),
             Response::Prophet(ProphetReply::Knowledge(knowledge)) => self.knowledge.merge(*knowledge),
-            Response::Prophet(ProphetReply::RetryLater(why)) => self.why_incomplete = Some(why),
+            Response::Prophet(ProphetReply::RetryLater(reason)) => self.why_incomplete = Some(reason),
             _ => {}
         }
     }
@@ -92,11 +92,11 @@ impl ClusterInventory {
     /// Marks a store as lost if a newer store responded with the same name and address, which means that its data
     /// directory was replaced.
     fn mark_replaced_stores_lost(&mut self) {
-        let answering = self.knowledge.stores.iter().filter(|store| self.replicas.contains_key(&store.id));
-        let places: BTreeMap<_, _> =
-            answering.map(|store| ((store.name.clone(), store.client_address.clone()), store.id)).collect();
+        let responding = self.knowledge.stores.iter().filter(|store| self.replicas.contains_key(&store.id));
+        let store_by_name_and_address: BTreeMap<_, _> =
+            responding.map(|store| ((store.name.clone(), store.client_address.clone()), store.id)).collect();
         for store in self.knowledge.stores.iter_mut().filter(|store| !store.state.is_gone()) {
-            if places.get(&(store.name.clone(), store.client_address.clone())).is_some_and(|new| *new > store.id) {
+            if store_by_name_and_address.get(&(store.name.clone(), store.client_address.clone())).is_some_and(|new| *new > store.id) {
                 store.state = StoreState::Lost;
             }
         }

@@ -30,8 +30,8 @@ pub(super) async fn find_at_risk_keys(
     version: ClusterVersion,
     preview: &RecoveryPreview,
 ) -> AtRiskKeys {
-    let kept = preview.shards.iter().filter(|(.., fate)| *fate == Fate::Kept).count();
-    if kept == 0 || kept == preview.shards.len() {
+    let healthy_shards = preview.shards.iter().filter(|(.., fate)| *fate == Fate::Kept).count();
+    if healthy_shards == 0 || healthy_shards == preview.shards.len() {
         return AtRiskKeys { keys: BTreeSet::new(), is_complete: true };
     }
     if version < ClusterVersion::SAFE_DEFAULTS {

@@ -68,25 +68,25 @@ impl RecoveryCoordinator {
             // Run these concurrently. Consecutive timeouts on dead nodes would take longer than `matrixkv ctl` waits
             // for a response.
             let settings = self.router.prophet().call(ProphetRequest::Settings);
-            let (settings, inventory, answers) =
+            let (settings, inventory, members_down) =
                 join3(settings, poll::collect_inventory(&self.router), self.ensure_members_are_down(lost)).await;
             if settings.is_ok() {
                 return Ok(());
             }
-            answers?;
+            members_down?;
             let inventory = inventory?;
-            let mut left = checked_members(&inventory, lost, stores)?;
-            left.retain(|member| !lost.contains(&member.name));
+            let mut survivors = checked_members(&inventory, lost, stores)?;
+            survivors.retain(|member| !lost.contains(&member.name));
             let mut longest = None;
-            for member in &left {
-                let why = match self.call_member(member, ProphetRequest::LogEnd).await {
+            for member in &survivors {
+                let reason = match self.call_member(member, ProphetRequest::LogEnd).await {
                     Ok(ProphetReply::LogEnd(end)) => {
                         if longest.is_none_or(|(longest, _)| longest < end) {
                             longest = Some((end, member));
                         }
                         continue;
                     }
-                    Ok(ProphetReply::RetryLater(why)) => why,
+                    Ok(ProphetReply::RetryLater(reason)) => reason,
                     // This member was removed from Prophet, and its node runs only a store.
                     Ok(_) if inventory.has_responded(member.node) => continue,
                     Ok(_) => "it is no member of Prophet yet".into(),
@@ -94,7 +94,7 @@ impl RecoveryCoordinator {
                 };
                 return Err(Error::new(
                     Cause::ProphetUnavailable,
-                    format!("Prophet has no leader. {}: {why}", member.name),
+                    format!("Prophet has no leader. {}: {reason}", member.name),
                 ));
             }
             let Some((_, survivor)) = longest else {
@@ -106,8 +106,8 @@ impl RecoveryCoordinator {
             };
             match self.call_member(survivor, request).await {
                 Ok(ProphetReply::Accepted) => Ok(()),
-                Ok(ProphetReply::RetryLater(why)) => {
-                    Err(Error::new(Cause::ProphetUnavailable, format!("{}: {why}", survivor.name)))
+                Ok(ProphetReply::RetryLater(reason)) => {
+                    Err(Error::new(Cause::ProphetUnavailable, format!("{}: {reason}", survivor.name)))
                 }
                 _ => Err(Error::new(Cause::ProphetUnavailable, format!("{} still applies its log", survivor.name))),
             }
@@ -116,12 +116,12 @@ impl RecoveryCoordinator {
 
     /// Fails if a Prophet member still responds on one of the `lost` nodes.
     async fn ensure_members_are_down(&self, lost: &[String]) -> Result<(), Error> {
-        let mut gone = self.router.address_book().members.clone();
-        gone.retain(|member| lost.contains(&member.name));
-        let answers = join_all(gone.iter().map(|member| self.call_member(member, ProphetRequest::LogEnd))).await;
+        let mut lost_members = self.router.address_book().members.clone();
+        lost_members.retain(|member| lost.contains(&member.name));
+        let responses = join_all(lost_members.iter().map(|member| self.call_member(member, ProphetRequest::LogEnd))).await;
         // A node that lost its data directory also responds, but is not a member yet and does not count.
-        let lives = |(_, answer): &(_, _)| matches!(answer, Ok(ProphetReply::LogEnd(_) | ProphetReply::RetryLater(_)));
-        match gone.iter().zip(answers).find(lives) {
+        let is_running = |(_, response): &(_, _)| matches!(response, Ok(ProphetReply::LogEnd(_) | ProphetReply::RetryLater(_)));
+        match lost_members.iter().zip(responses).find(is_running) {
             Some((member, _)) => Err(Error::invalid(format!("{} answers, so it is not lost", member.name))),
             None => Ok(()),
         }
@@ -148,8 +148,8 @@ fn checked_members(
     stores: Option<&[StoreId]>,
 ) -> Result<Vec<MemberInfo>, Error> {
     if let Some(store) = inventory.unresponsive_stores().find(|store| !lost.contains(&store.name)) {
-        let why = format!("{} does not answer; start it, or give it up as well", store.full_name());
-        return Err(Error::new(Cause::ProphetUnavailable, format!("Prophet has no leader. {why}")));
+        let reason = format!("{} does not answer; start it, or give it up as well", store.full_name());
+        return Err(Error::new(Cause::ProphetUnavailable, format!("Prophet has no leader. {reason}")));
     }
     if let Some(name) = stores.and_then(|stores| inventory.rejoined_member(lost, stores)) {
         return Err(Error::new(

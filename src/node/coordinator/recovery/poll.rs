@@ -33,11 +33,11 @@ pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<Cluster
         let mut inventory = ClusterInventory::default();
         let mut stores = vec![router.rpc().own_address().to_owned()];
         let mut members = Vec::new();
-        let mut asked = BTreeSet::from_iter(stores.clone());
+        let mut polled = BTreeSet::from_iter(stores.clone());
         let mut has_response = false;
         while !stores.is_empty() || !members.is_empty() {
             has_response |= poll_nodes(router, &stores, &members, &mut inventory).await;
-            let mut is_new = |address: &String| asked.insert(address.clone());
+            let mut is_new = |address: &String| polled.insert(address.clone());
             stores =
                 inventory.unresponsive_stores().map(|store| store.client_address.clone()).filter(&mut is_new).collect();
             members = inventory.members().map(|member| member.rpc_address.clone()).filter(is_new).collect();
@@ -49,7 +49,7 @@ pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<Cluster
         }
         // Save the discovered stores, because an administrator may have to refer to one that this node did not know.
         router.address_book().update_from_prophet(inventory.knowledge.stores.clone(), Vec::new());
-        inventory.finish().map_err(|why| Error::new(Cause::ProphetUnavailable, why))
+        inventory.finish().map_err(|reason| Error::new(Cause::ProphetUnavailable, reason))
     })
 }
 
@@ -67,8 +67,8 @@ pub(super) fn collect_health_reports<'a>(
                 router.rpc().call(Channel::Client, &store.client_address, Request::HealthReport, POLL_TIMEOUT).await,
             )
         }));
-        let (responses, files_aside) = join(responses, find_quarantined_stores(router, inventory)).await;
-        inventory.with_quarantined_files = files_aside;
+        let (responses, quarantined_stores) = join(responses, find_quarantined_stores(router, inventory)).await;
+        inventory.with_quarantined_files = quarantined_stores;
         // Fetch orphaned ranges after the health reports, so that a replica orphaned in between appears in at least one
         // of them.
         inventory.orphaned_ranges = fetch_orphaned_ranges(router, inventory).await;
@@ -111,12 +111,12 @@ async fn find_quarantined_stores(router: &Router, inventory: &ClusterInventory) 
 /// Polls `stores` and `members`, and merges their responses into `inventory`. Returns whether any store returned its
 /// inventory.
 async fn poll_nodes(router: &Router, stores: &[String], members: &[String], inventory: &mut ClusterInventory) -> bool {
-    let of_stores = stores.iter().map(|at| router.rpc().call(Channel::Client, at, Request::Inventory, POLL_TIMEOUT));
+    let store_calls = stores.iter().map(|address| router.rpc().call(Channel::Client, address, Request::Inventory, POLL_TIMEOUT));
     let request = || Request::Prophet(ProphetRequest::Knowledge);
-    let of_members = members.iter().map(|at| router.rpc().call(Channel::Prophet, at, request(), POLL_TIMEOUT));
-    let (of_stores, of_members) = join(join_all(of_stores), join_all(of_members)).await;
-    let has_response = of_stores.iter().any(|response| matches!(response, Ok(Response::Inventory(_))));
-    for response in of_stores.into_iter().chain(of_members).flatten() {
+    let member_calls = members.iter().map(|address| router.rpc().call(Channel::Prophet, address, request(), POLL_TIMEOUT));
+    let (store_calls, member_calls) = join(join_all(store_calls), join_all(member_calls)).await;
+    let has_response = store_calls.iter().any(|response| matches!(response, Ok(Response::Inventory(_))));
+    for response in store_calls.into_iter().chain(member_calls).flatten() {
         inventory.add_response(response);
     }
     has_response

@@ -49,7 +49,7 @@ impl RecoveryPreview {
     pub(super) fn new(inventory: &ClusterInventory, led_shards: BTreeSet<ShardId>, lost: &[String]) -> RecoveryPreview {
         let stores = &inventory.knowledge.stores;
         let is_named = |store: &StoreInfo| {
-            lost.iter().any(|word| [store.name.clone(), store.id.to_string(), store.id.0.to_string()].contains(word))
+            lost.iter().any(|name| [store.name.clone(), store.id.to_string(), store.id.0.to_string()].contains(name))
         };
         let (survivors, unresponsive): (Vec<_>, Vec<_>) = stores
             .iter()
@@ -60,24 +60,24 @@ impl RecoveryPreview {
         let with_quarantined_files = stores.iter().filter(has_files).cloned().collect();
         let running = stores.iter().filter(|store| is_named(store) && inventory.replicas.contains_key(&store.id));
         let still_running = running.cloned().collect();
-        let is_left =
+        let survives =
             |member: &&MemberInfo| survivors.iter().chain(&unresponsive).any(|store| store.node == member.node);
         let voters = || inventory.knowledge.members.iter().filter(|member| member.voter);
-        let prophet_keeps_quorum = 2 * voters().filter(is_left).count() > voters().count();
+        let prophet_keeps_quorum = 2 * voters().filter(survives).count() > voters().count();
         let replicas = survivors
             .iter()
             .map(|store| (store.id, inventory.replicas[&store.id].iter().map(|shard| (shard.id, shard))));
         let orphaned_ranges =
             inventory.orphaned_ranges.iter().filter(|(id, _)| survivors.iter().any(|store| store.id == *id));
-        let held = SurvivingReplicas {
+        let surviving = SurvivingReplicas {
             orphaned_ranges: orphaned_ranges.map(|(_, range)| range.clone()).collect(),
             replicas: replicas.map(|(store, replicas)| (store, replicas.collect())).collect(),
             unresponsive: unresponsive.iter().map(|store| store.id).collect(),
             are_descriptors_current: prophet_keeps_quorum,
             led_shards,
         };
-        planted!(PreviewAlone, let held = SurvivingReplicas { are_descriptors_current: true, ..held });
-        let shards = held.predict(Layout::new(&inventory.knowledge.shards));
+        planted!(PreviewAlone, let surviving = SurvivingReplicas { are_descriptors_current: true, ..surviving });
+        let shards = surviving.predict(Layout::new(&inventory.knowledge.shards));
         let provisional_ranges =
             shards.iter().filter(|shard| !shard.is_final).map(|shard| shard.range.clone()).collect();
         let shards = shards.into_iter().map(|shard| (shard.range, shard.id, shard.fate)).collect();
@@ -131,51 +131,51 @@ struct RangePrediction {
 
 impl SurvivingReplicas<'_> {
     fn predict(&self, layout: Layout) -> Vec<RangePrediction> {
-        let by_votes = self.predict_with_forced(&layout, &BTreeSet::new());
-        let evicted = self.find_force_recovered(&layout.shards, &by_votes);
-        if evicted.is_empty() { by_votes } else { self.predict_with_forced(&layout, &evicted) }
+        let by_quorum = self.predict_with_forced(&layout, &BTreeSet::new());
+        let forced = self.find_force_recovered(&layout.shards, &by_quorum);
+        if forced.is_empty() { by_quorum } else { self.predict_with_forced(&layout, &forced) }
     }
 
     /// Returns the shards that Prophet will recover by force although most of their voters survive. Such a shard has no
     /// leader, at least half of its voters have no data, and its left neighbor is lost and so may have absorbed it in a
     /// merge.
-    fn find_force_recovered(&self, shards: &[Shard], by_votes: &[RangePrediction]) -> BTreeSet<ShardId> {
+    fn find_force_recovered(&self, shards: &[Shard], by_quorum: &[RangePrediction]) -> BTreeSet<ShardId> {
         let kept: BTreeSet<_> =
-            by_votes.iter().filter(|outlook| outlook.fate == Fate::Kept).filter_map(|outlook| outlook.id).collect();
-        let mut evicted = BTreeSet::new();
+            by_quorum.iter().filter(|prediction| prediction.fate == Fate::Kept).filter_map(|prediction| prediction.id).collect();
+        let mut forced = BTreeSet::new();
         let mut is_left_lost = false;
         for shard in shards {
             let has_data = |peer: &Peer| match self.replicas.get(&peer.store) {
                 Some(replicas) => replicas.contains_key(&shard.id),
                 None => self.unresponsive.contains(&peer.store),
             };
-            let is_evicted = is_left_lost && !self.led_shards.contains(&shard.id) && !has_majority(shard, has_data);
-            if is_evicted {
-                evicted.insert(shard.id);
+            let is_forced = is_left_lost && !self.led_shards.contains(&shard.id) && !has_majority(shard, has_data);
+            if is_forced {
+                forced.insert(shard.id);
             }
-            is_left_lost = is_evicted || !kept.contains(&shard.id);
+            is_left_lost = is_forced || !kept.contains(&shard.id);
         }
-        evicted
+        forced
     }
 
-    /// Predicts the outcome for each key range, treating the `evicted` shards as having no quorum; see
+    /// Predicts the outcome for each key range, treating the `forced` shards as having no quorum; see
     /// [`Self::find_force_recovered`].
     fn predict_with_forced(
         &self,
         Layout { shards, gaps }: &Layout,
-        evicted: &BTreeSet<ShardId>,
+        forced: &BTreeSet<ShardId>,
     ) -> Vec<RangePrediction> {
         // Process shards in id order: a shard has a higher id than the one it was split from, whose outcome is then
         // already known.
         let by_id: BTreeMap<_, _> = shards.iter().map(|shard| (shard.id, shard.clone())).collect();
         let mut kept = ShardsWithQuorum::new();
-        let mut fates = Vec::new();
+        let mut predictions = Vec::new();
         for shard in by_id.into_values() {
-            if !evicted.contains(&shard.id)
+            if !forced.contains(&shard.id)
                 && has_majority(&shard, |peer| self.counts_toward_quorum(&shard, peer, &kept))
             {
                 kept.insert(shard.id, shard.peers);
-                fates.push(RangePrediction {
+                predictions.push(RangePrediction {
                     range: shard.range,
                     id: Some(shard.id),
                     fate: Fate::Kept,
@@ -184,14 +184,14 @@ impl SurvivingReplicas<'_> {
                 continue;
             }
             let (own, merged) = self.split_off_missed_merges(&shard);
-            fates.extend(self.predict_without_quorum(&own, Some(&shard), &kept));
+            predictions.extend(self.predict_without_quorum(&own, Some(&shard), &kept));
             // These outcomes are not final, because a replica's log may still contain the merge.
             let parts = merged.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept));
-            fates.extend(parts.map(|part| RangePrediction { id: Some(shard.id), is_final: false, ..part }));
+            predictions.extend(parts.map(|part| RangePrediction { id: Some(shard.id), is_final: false, ..part }));
         }
-        fates.extend(gaps.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept)));
-        fates.sort_by(|a, b| a.range.start.cmp(&b.range.start));
-        fates
+        predictions.extend(gaps.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept)));
+        predictions.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        predictions
     }
 
     /// Splits the range of `shard` into the prefix that some surviving replica has, and the parts that all of them lack
@@ -244,19 +244,19 @@ impl SurvivingReplicas<'_> {
         }
         let empty = if has_replica { Vec::new() } else { range.subtract(sources) };
         let id = shard.map(|shard| shard.id);
-        let is_left = |peer: &Peer| self.replicas.contains_key(&peer.store);
-        let mut outlooks = Vec::new();
+        let survives = |peer: &Peer| self.replicas.contains_key(&peer.store);
+        let mut predictions = Vec::new();
         for range in range.subtract(empty.clone()) {
             // A surviving voter without data may have been removed long ago, or may still receive its data.
-            let may_improve = shard.is_some_and(|shard| has_majority(shard, is_left));
-            outlooks.push(RangePrediction { range, id, fate: Fate::OneReplica, is_final: !may_improve });
+            let may_improve = shard.is_some_and(|shard| has_majority(shard, survives));
+            predictions.push(RangePrediction { range, id, fate: Fate::OneReplica, is_final: !may_improve });
         }
         for range in empty {
             let may_improve = lagging.iter().any(|rows| rows.overlaps(&range))
-                || shard.is_some_and(|shard| shard.peers.iter().any(is_left));
-            outlooks.push(RangePrediction { range, id, fate: Fate::Empty, is_final: !may_improve });
+                || shard.is_some_and(|shard| shard.peers.iter().any(survives));
+            predictions.push(RangePrediction { range, id, fate: Fate::Empty, is_final: !may_improve });
         }
-        outlooks
+        predictions
     }
 }
 
@@ -280,14 +280,14 @@ mod tests {
     /// given `replicas`, and Prophet is lost.
     fn last_prediction(known: [&Shard; 2], replicas: [&[&Shard]; 2], led: &[ShardId]) -> (Fate, bool) {
         let replicas = replicas.map(|replicas| replicas.iter().map(|shard| (shard.id, *shard)).collect());
-        let held = SurvivingReplicas {
+        let surviving = SurvivingReplicas {
             replicas: [StoreId(1), StoreId(2)].into_iter().zip(replicas).collect(),
             orphaned_ranges: Vec::new(),
             unresponsive: BTreeSet::new(),
             are_descriptors_current: false,
             led_shards: led.iter().copied().collect(),
         };
-        held.predict(Layout::new(known)).pop().map(|last| (last.fate, last.is_final)).unwrap()
+        surviving.predict(Layout::new(known)).pop().map(|last| (last.fate, last.is_final)).unwrap()
     }
 
     #[test]
@@ -318,14 +318,14 @@ mod tests {
             let left = shard(1, ["", "m"], 2, stores);
             let replicas = [BTreeMap::from([(left.id, &left)]), [(left.id, &left), (right.id, &right)].into()];
             let replicas = [StoreId(1), StoreId(2)].into_iter().zip(replicas).collect();
-            let held = SurvivingReplicas {
+            let surviving = SurvivingReplicas {
                 replicas,
                 orphaned_ranges: Vec::new(),
                 unresponsive: BTreeSet::new(),
                 are_descriptors_current: true,
                 led_shards: BTreeSet::new(),
             };
-            let last = held.predict(Layout::new([&left, &right])).pop().unwrap();
+            let last = surviving.predict(Layout::new([&left, &right])).pop().unwrap();
             assert_eq!((last.fate, last.is_final), expected);
         }
     }
@@ -338,7 +338,7 @@ mod tests {
             let replicas = [(1, Some(&left)), (2, removed), (3, Some(&left))];
             let replicas =
                 replicas.map(|(store, own)| (StoreId(store), own.map(|own| (own.id, own)).into_iter().collect()));
-            let held = SurvivingReplicas {
+            let surviving = SurvivingReplicas {
                 replicas: replicas.into(),
                 orphaned_ranges,
                 unresponsive: BTreeSet::new(),
@@ -346,7 +346,7 @@ mod tests {
                 led_shards: BTreeSet::new(),
             };
             Vec::from_iter(
-                held.predict(Layout::new([&left, &right])).into_iter().skip(1).map(|part| (part.range, part.fate)),
+                surviving.predict(Layout::new([&left, &right])).into_iter().skip(1).map(|part| (part.range, part.fate)),
             )
         };
         assert_eq!(fates(Some(&shard(1, ["", ""], 1, [1, 2, 3])), vec![]), [(right.range.clone(), Fate::OneReplica)]);
