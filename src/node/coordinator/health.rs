@@ -75,7 +75,7 @@ impl HealthChecker {
     pub fn diagnose_shards<'a>(&'a self, cluster: &'a ClusterStatus) -> BoxFuture<'a, Diagnosis> {
         Box::pin(async move {
             let started_at = self.router.env().now();
-            // Poll nobody if this node is not registered, because no store would respond.
+            // Poll no store if this node has not registered with Prophet, because no store would respond.
             let (routes, stores) = match cluster.store.is_none() {
                 true => Default::default(),
                 false => (cluster.routes.clone(), self.stores_to_poll(cluster.stores.clone())),
@@ -307,7 +307,8 @@ impl HealthChecker {
     /// Returns the `stores` that are neither removed nor lost, with this node's own address brought up to date.
     fn stores_to_poll(&self, mut stores: Vec<StoreInfo>) -> Vec<StoreInfo> {
         stores.retain(|store| !store.state.is_gone());
-        // Prophet lists a node that has moved at its old address until it receives the node's next heartbeat.
+        // If this node restarted at a new address, Prophet still lists the old one until it receives the node's next
+        // heartbeat.
         if let Some(own) = stores.iter_mut().find(|store| store.id == self.router.store()) {
             own.client_address = self.router.rpc().own_address().into();
         }
@@ -315,8 +316,9 @@ impl HealthChecker {
     }
 
     async fn poll_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, PollResponse)> {
-        // A node that restarted with an empty data directory is a new store at the old address. A response without a
-        // report therefore counts only for the last store listed at that address.
+        // A response without a health report carries no store id, so attribute it only to the last store listed at that
+        // address. Several can be listed, because a node that restarts with an empty data directory becomes a new store
+        // at the old address.
         let last: BTreeMap<String, StoreId> =
             stores.iter().map(|info| (info.client_address.clone(), info.id)).collect();
         let responses = stores.into_iter().map(async |info| {
@@ -343,8 +345,8 @@ impl HealthChecker {
                 MemberPollStatus::Participating
             }
             Ok(_) => MemberPollStatus::Disconnected,
-            // A leader without a quorum does not respond, even to its own node. That node is evidently running, so the
-            // member is only disconnected.
+            // The member runs on this node, so it is not down, only disconnected: a Prophet leader without a quorum
+            // does not respond even to its own node.
             Err(_) if own == Some(member.node) => MemberPollStatus::Disconnected,
             Err(_) => MemberPollStatus::NoResponse,
         }

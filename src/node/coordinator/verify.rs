@@ -20,8 +20,8 @@ use crate::router::Router;
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the stores are polled for the progress of a verification.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of extra polls after the last scrub has finished, which give the stores time to repair the corruption they
-/// found.
+/// Number of extra progress polls after all stores have verified their data. These polls give the stores time to repair
+/// the corruption that they found.
 const REPAIR_POLLS: u32 = 10;
 /// How long a comparison keeps polling for hashes. Under load, a replica may lag so far that it shares no log index
 /// with the others, until it reaches an index that they reported earlier.
@@ -43,7 +43,8 @@ pub struct ReplicaComparison {
 /// For each shard, the stores that hold its voters.
 type VotersByShard = BTreeMap<ShardId, BTreeSet<StoreId>>;
 
-/// The hashes collected so far for the undecided shards, by shard, log index and store.
+/// The replica hashes collected so far for the shards whose comparison has no result yet, by shard, log index and
+/// store.
 type HashHistory = BTreeMap<ShardId, BTreeMap<u64, BTreeMap<StoreId, u64>>>;
 
 /// Queries the stores for disk reports, and coordinates data verification and replica comparison.
@@ -213,8 +214,9 @@ impl ReplicaComparison {
     }
 }
 
-/// Returns whether all `stores` are transitively linked by shared log indexes. Two pairs of replicas that each agree
-/// may still differ from each other.
+/// Returns whether the replicas on `stores` have all been compared with each other, directly or through other replicas.
+/// Two replicas are compared if they reported a hash for the same log index. Two separate pairs are not enough, because
+/// they may differ from each other.
 fn are_connected(stores: &BTreeSet<StoreId>, by_index: &BTreeMap<u64, BTreeMap<StoreId, u64>>) -> bool {
     let mut linked: BTreeSet<StoreId> = stores.first().copied().into_iter().collect();
     for _ in stores {

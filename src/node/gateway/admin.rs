@@ -59,8 +59,8 @@ impl Admin {
             self.router.require_writable()?;
         }
         let command = self.router.send_prophet_command(ProphetRequest::Admin(request));
-        // Keep one timeline event even after a success: `ctl recover` repeats the request for all its stores if one is
-        // refused, so a successful request may recur.
+        // Audit this as a repeated request, so that the console's timeline shows one event. If one store is refused,
+        // `ctl recover` sends the request again for all its stores, including those that had succeeded.
         if matches!(request, AdminRequest::GiveUp(_)) {
             self.audit_repeated(&request, &describe_command(request));
             return command.await;
@@ -87,8 +87,8 @@ impl Admin {
         self.recovery.recover_prophet(lost, stores).await
     }
 
-    /// Lets the pending restore `name` proceed `without` the given stores, or despite data loss if `accepts_loss` is
-    /// set.
+    /// Lets the restore from volume snapshots called `name`, which is waiting for confirmation, proceed without the
+    /// stores in `without`. If `accepts_loss` is set, it proceeds even if data is lost.
     pub fn confirm_restore(&self, name: &str, without: &[String], accepts_loss: bool) -> Result<(), Error> {
         let loss = if accepts_loss { ", and accept its losses" } else { "" };
         let description = format!("go on with the restore {name:?} without {without:?}{loss}");

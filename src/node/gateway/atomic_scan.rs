@@ -34,8 +34,8 @@ const ROUNDS_MAX: Threshold<usize> = threshold!("scan-rounds", 3);
 /// Maximum number of locked keys that a scan waits for before it falls back to a consistent snapshot. Each wait takes
 /// about one or two commits.
 const LOCK_WAITS_MAX: usize = 3;
-/// An atomic scan stops rereading changed pages once that has taken the request deadline divided by this, as can happen
-/// on slow disks. It then falls back to a consistent snapshot.
+/// Limits the time that an atomic scan spends rereading changed pages to the request deadline divided by this number.
+/// After that, the scan falls back to a consistent snapshot. The limit matters on slow disks.
 const ROUNDS_DEADLINE_DIVISOR: u32 = 10;
 /// Maximum number of concurrent change checks for one scan.
 const CONCURRENT_CHECKS_MAX: usize = 128;
@@ -109,7 +109,7 @@ impl<'a> ScanSelection<'a> {
 
 /// One shard's page (a *part*) whose rows were added to a scan's response, with what is needed to check it for changes.
 struct CollectedPart {
-    /// The key range that the part covers, including keys that do not exist.
+    /// The key range that the page covers, including keys that do not exist.
     range: KeyRange,
     row_count: usize,
     revision: Option<u64>,
@@ -128,8 +128,8 @@ struct ScanRounds {
 }
 
 impl ScanRounds {
-    /// Removes and returns the unchanged part at the start of `request`, if there is one within the request's limits.
-    /// Otherwise narrows `request` to the keys before the next unchanged part.
+    /// Takes a page from an earlier round that is still unchanged, if one begins where `request` does and fits its
+    /// limits. Otherwise narrows `request` so that it stops at the next unchanged page.
     fn reuse(&mut self, request: &mut PageRequest) -> Option<ScanPart> {
         let order = request.order;
         while let Some(first) = match order {
@@ -138,7 +138,7 @@ impl ScanRounds {
         } {
             let (CollectedPart { range, .. }, rows) = first.get();
             if !range.overlaps(&request.range) {
-                // The next unchanged part belongs to a later range of the scan.
+                // The next reusable page belongs to a later range of the scan.
                 return None;
             }
             if order.start_position(range) != order.start_position(&request.range) {
@@ -241,7 +241,7 @@ impl Gateway {
             let part = match rounds.reuse(&mut request) {
                 Some(part) => part,
                 None => {
-                    // The first part needs no revision if it turns out to be the only one, because a single atomic page
+                    // The first page needs no revision if it turns out to be the only one, because a single atomic page
                     // is not checked for changes.
                     let is_optional = is_first_round && parts.is_empty();
                     let revision_need = if is_optional { RevisionNeed::IfFree } else { RevisionNeed::Needed };
@@ -260,7 +260,7 @@ impl Gateway {
         Ok(Some((collector.finish(), parts)))
     }
 
-    /// Returns, for each of `parts`, whether it is unchanged since it was read.
+    /// Returns, for each of the per-shard pages in `parts`, whether its keys are unchanged since it was read.
     async fn check_parts(&self, parts: &[CollectedPart]) -> Result<Vec<bool>, Error> {
         let spans = parts.iter().map(|part| Some(Span { range: part.range.clone(), revision: part.revision? }));
         let checks = stream::iter(Vec::from_iter(spans)).map(|span| async move {
@@ -286,7 +286,8 @@ impl Gateway {
                 Ok(found) => return Ok(found),
                 Err(error) if error.cause() == Cause::ValueLost => return Err(error),
                 Err(error) if self.env.now() >= deadline => break error,
-                // Retry: a store has restarted, or the snapshot lacks the shard that holds a primary lock.
+                // Retry with a new snapshot. Either a store has restarted, or this snapshot lacks the shard with the
+                // primary lock that is needed to resolve a locked key.
                 Err(_) => probe!(ConsistentSnapshots, "a scan loses its shared cut, and waits for the next one"),
             }
         };

@@ -22,15 +22,15 @@ impl Gateway {
         self.log_command(command);
     }
 
-    /// Audits a request that a tool sends many times for one command, even after a success. The console's timeline gets
-    /// a single event, with the text `description`.
+    /// Audits a request that `matrixkv ctl` sends many times for one command, even after a success. The console's
+    /// timeline gets a single event, with the text `description`.
     pub(super) fn audit_repeated(&self, command: &dyn Debug, description: &str) {
         self.metrics.telemetry.open_command(self.env.now(), &self.timeline_message(description));
         self.log_command(command);
     }
 
-    /// Audits and runs a `request` that a tool retries until it has a definite result. The console's timeline gets a
-    /// single event for all retries, with the text `description`.
+    /// Audits and runs a `request` that `matrixkv ctl` retries until it has a definite result. The console's timeline
+    /// gets a single event for all retries, with the text `description`.
     pub(super) async fn audit_retried<T>(
         &self,
         command: &(dyn Debug + Sync),

@@ -20,7 +20,7 @@ pub(super) struct ClientCounters {
     pub address: String,
     pub in_flight: AtomicUsize,
     pub watchers: Arc<AtomicUsize>,
-    /// When the current window ends, and the number of failed logins in it.
+    /// When the current window for counting failed logins ends, and the number of failed logins in it.
     failed_logins: Mutex<(Instant, usize)>,
 }
 

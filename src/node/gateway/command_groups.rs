@@ -50,8 +50,8 @@ impl Gateway {
     }
 }
 
-/// Rejects a batch with a key in the etcd layer's range, which only a single command can guard. That range sorts last,
-/// so checking `last_key` is enough.
+/// Rejects a batch with a key in the etcd layer's range, because access to that range is checked only for commands that
+/// are sent individually. The range sorts after all other keys, so checking `last_key` is enough.
 fn reject_reserved(last_key: Option<&Bytes>) -> Result<(), Error> {
     if last_key.is_some_and(|key| is_reserved_key(key)) {
         return Err(Error::invalid("a key in the range of the etcd layer cannot share a request"));

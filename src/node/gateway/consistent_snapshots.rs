@@ -17,8 +17,8 @@ use crate::{
     router::{PageRequest, RequestOrigin, ScanPage, collect_pages},
 };
 
-/// Placeholder for the [`HeldView`] in an export page's continuation. An export from a consistent snapshot needs no
-/// such view, because the snapshot already fixes its rows.
+/// Placeholder for the [`HeldView`] (a store's point-in-time view of one shard) in the position of an export's next
+/// page. An export from a consistent snapshot needs no such view, because the snapshot already fixes its rows.
 const NO_VIEW: HeldView = HeldView { store: StoreId::NONE, incarnation: Incarnation(0), number: 0 };
 
 impl Gateway {
@@ -36,22 +36,22 @@ impl Gateway {
         self.measure("cut", self.snapshots.begin(&KeyRange::default(), self.caller.name(), may_back_up)).await
     }
 
-    /// Returns the cluster's Unix time in milliseconds, which a load uses to age the TTLs in a file; see
-    /// [`majority_wall_time`].
+    /// Returns the Unix time in milliseconds according to a majority of the nodes. Loading a backup file uses it to
+    /// deduct the file's age from the TTLs; see [`majority_wall_time`].
     pub async fn cluster_time(&self) -> Result<u64, Error> {
         self.caller.require_role(Role::Client)?;
         let unknown = || Error::new(Cause::Unavailable, "most nodes do not tell their wall clocks");
         majority_wall_time(&self.router).await.ok_or_else(unknown)
     }
 
-    /// Releases a consistent snapshot, so that the stores free its views. Only an administrator may release another
+    /// Releases a consistent snapshot, so that the stores free its resources. Only an administrator may release another
     /// user's snapshot.
     pub async fn release_consistent_snapshot(&self, snapshot: ConsistentSnapshotId) -> Result<(), Error> {
         self.caller.require_role(Role::Client)?;
         let name = self.caller.name();
         if !snapshot.is_owned_by(name) && self.caller.require_role(Role::Admin).is_err() {
-            // Succeed if the snapshot appears to have expired, but do not release it: an unreachable store may still
-            // hold it for its owner.
+            // The caller does not own the snapshot. Report success if it appears to have expired, but do not release
+            // it: an unreachable store may still hold it for its owner.
             if self.snapshots.is_expired(snapshot).await {
                 return Ok(());
             }

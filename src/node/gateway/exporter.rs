@@ -19,9 +19,10 @@ use crate::{
 /// How long a metadata export waits for Prophet before it falls back to this node's cached users and settings.
 const PROPHET_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Number of key version generations that a restored cluster skips past its backup, so that it reuses no version of the
-/// source cluster. Each recovery starts a new generation, and the source cluster may have been recovered since the
-/// backup, or may be recovered in the future.
+/// Number of generations by which a restored cluster's key versions start above those in its backup, so that it reuses
+/// no version of the source cluster. The generation is the high part of a key's version, and each recovery from quorum
+/// loss increments it. The source cluster may have gone through recoveries since the backup, or may do so in the
+/// future.
 const GENERATIONS_SKIPPED: u64 = 16;
 
 /// A gateway whose caller has permission to make backups.
@@ -152,8 +153,8 @@ impl Exporter {
         Ok(())
     }
 
-    /// Records in Prophet that a continuous backup can restore the state of `age` ago. This call is not audited,
-    /// because that would add a line to the log every five seconds.
+    /// Records in Prophet that the latest point in time that the continuous backup can restore lies `age` in the past.
+    /// This call is not audited, because that would add a line to the log every five seconds.
     pub async fn record_restore_point(&self, age: Duration) -> Result<(), Error> {
         self.router.require_registered()?;
         let too_old = || Error::new(Cause::Invalid, "age-ms: the point would be of a time before 1970");

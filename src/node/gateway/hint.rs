@@ -39,7 +39,8 @@ fn visible_range(caller: &Caller, range: KeyRange, key: &[u8]) -> Option<KeyRang
     if is_reserved_key(&part.start) {
         return None;
     }
-    // Truncating the start may include a few keys of the preceding shard, whose requests then cost an extra hop.
+    // Limit the length of the boundaries. With a truncated start key, the hint may cover a few keys of the preceding
+    // shard, whose requests then cost an extra hop.
     part.start.truncate(BOUNDARY_BYTES_MAX);
     part.end.truncate(BOUNDARY_BYTES_MAX);
     part.contains(key).then_some(part)

@@ -26,7 +26,8 @@ impl Gateway {
     }
 
     /// Runs a transaction on the etcd layer's rows. This internal request skips the client checks, because the layer
-    /// enforces limits itself. `may_use_reserve` lets it use half of `limits.disk-reserve`.
+    /// enforces limits itself. `may_use_reserve` lets it write to a nearly full disk, using up to half of
+    /// `limits.disk-reserve`.
     pub async fn transact_for_etcd(&self, program: Program, may_use_reserve: bool) -> Result<ProgramResult, Error> {
         self.router.require_store()?;
         let txn = self.transactions.prepare(program, None, CommitSizeLimit::Large, |_, _| Ok(()))?;

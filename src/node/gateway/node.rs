@@ -79,8 +79,8 @@ impl Gateway {
         if is_strict {
             checks.extend(self.status.rejoin.check(&self.env, is_ready(&checks)).await);
         }
-        // Add the startup warnings, unless the node has not joined its cluster: the message of `why_not_joined`, added
-        // above, already includes them.
+        // Add the configuration warnings from startup. Skip them if the node has not joined its cluster, because the
+        // explanation from `why_not_joined` already includes them.
         if let Some(warnings) = self.status.startup_warnings().filter(|_| self.access.why_not_joined().is_none()) {
             match checks.iter_mut().filter(|check| check.is_required).find_map(|check| check.problem.as_mut()) {
                 Some(problem) => *problem += &format!("; {warnings}"),

@@ -76,8 +76,8 @@ pub struct GatewayShared {
     pub(super) snapshots: ConsistentSnapshotCoordinator,
     pub metrics: Arc<Metrics>,
     watches: Arc<Watches>,
-    /// Serializes this node's attempts to reserve the etcd layer's range, so that only one of them locks the
-    /// reservation row.
+    /// Serializes this node's attempts to reserve the etcd layer's key range, so that they do not compete for the lock
+    /// on the row that marks the range as reserved.
     pub(super) reservation_lock: tokio::sync::Mutex<()>,
     pub(super) in_flight: AtomicUsize,
     clients: ClientTable,
@@ -190,7 +190,8 @@ impl Gateway {
 
     /// Returns a gateway for a connection from `address`, which shares that address's limits.
     pub fn for_client(&self, address: &str) -> Gateway {
-        // Size the client table at two entries for each connection that the HTTP and Redis ports allow.
+        // The HTTP and Redis ports each allow `connections_max` connections. Keep up to twice as many client addresses
+        // as both ports together can have connected.
         Gateway { client: self.clients.get_or_insert(address, 4 * self.limits.connections_max), ..self.clone() }
     }
 
@@ -296,8 +297,9 @@ impl Gateway {
     /// Scopes a write `id` to the caller, so that different users can use the same `Idempotency-Key`. `key_bytes` is
     /// the length of the request's longest key.
     pub(super) fn scope_write_id(&self, id: WriteId, key_bytes: usize) -> WriteId {
-        // Let the id spill into an overflow bucket, an extra row with a longer key, only if that key fits the key
-        // length limit. A scan page may end at a bucket, and the client then sends that key back.
+        // A write id is normally recorded in its key's row, and may spill into an extra row (a bucket) whose key is
+        // longer. Allow that only if the longer key is within the key length limit, because a scan page may end at a
+        // bucket, and the client then sends that key back.
         let fits = key_bytes + WriteId::BUCKET_BYTES <= self.limits.key_bytes_max;
         let mut id = id.spilling(fits);
         if id.has_name() && !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
@@ -328,8 +330,8 @@ impl Gateway {
     /// limit.
     pub fn try_admit(&self) -> Result<InFlight<'_>, Overloaded> {
         let Limits { requests_in_flight_max: node_max, requests_per_client_max: client_max, .. } = self.limits;
-        // Take the node's slot before trying the client's. If two requests each took one of the last two slots, both
-        // would be refused.
+        // Take the node's slot first, and try the client's only if that succeeded. If two requests competed for the
+        // last slot of each kind and each won one of them, both would be refused.
         let node_slot = CounterGuard::try_increment(&self.in_flight, node_max).ok_or(Overloaded::Node(node_max))?;
         let client_slot =
             CounterGuard::try_increment(&self.client.in_flight, client_max).ok_or(Overloaded::Client(client_max))?;

@@ -28,15 +28,16 @@ impl Gateway {
         if self.router.is_known_reserved() {
             return Ok(());
         }
-        // This scan is only an optimization. Without it, each failing call would take the lock and delay the client
-        // that has keys in the range.
+        // This scan for client keys is only an optimization. If the range has such keys, the reservation is bound to
+        // fail, and each attempt would take the lock and delay the client that uses them.
         if self.has_no_keys_from(RESERVED.to_vec()).await? {
             let reserved = within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_if_empty())).await;
             reserved.ok_or_else(|| {
                 Error::new(Cause::Unavailable, "the keys for the API of etcd were not reserved in time")
             })??;
         }
-        // If a scan found keys, they may be the layer's own, because another node reserved the range first.
+        // Check again even if a scan found keys: another node may have reserved the range first, and the keys then
+        // belong to the etcd layer.
         if self.router.is_reserved().await? {
             return Ok(());
         }

@@ -19,9 +19,11 @@ use crate::{
     router::{PARTLY_DELETED, ScanPage, overlaps_reserved, part_before_reserved, part_in_reserved},
 };
 
-/// Returns whether `page`, from a scan that overlaps the reserved range, may reveal something about that range.
+/// Returns whether `page`, from a scan that overlaps the etcd layer's reserved key range, may reveal something about
+/// that range.
 fn may_reveal_reserved(page: &ScanPage) -> bool {
-    // A count has no rows, so without a `next` key it is unknown how far the counted keys reach.
+    // A page that only counts keys has no rows. Without a `next` key either, the counted keys may extend into the
+    // reserved range.
     let may_count_reserved = page.rows.is_empty() && page.count > 0 && page.next.is_none();
     // Check both ends, because the highest key of a descending page is its first row.
     let outer_keys = [page.rows.first(), page.rows.last()].into_iter().flatten().map(|(key, _)| key);
@@ -29,8 +31,8 @@ fn may_reveal_reserved(page: &ScanPage) -> bool {
 }
 
 impl Gateway {
-    /// Grants this gateway access to the etcd layer's range, so that an administrator's tool can scan it, export it and
-    /// run transactions in it. Requires the admin role, or only the backup permission if `is_export` is set.
+    /// Grants this gateway access to the etcd layer's range, so that `matrixkv ctl` can scan it, export it and run
+    /// transactions in it. Requires the admin role, or only the backup permission if `is_export` is set.
     pub fn with_etcd_access(mut self, is_export: bool) -> Result<Gateway, Error> {
         if is_export {
             self.caller.require_backup_access()?;
@@ -80,8 +82,9 @@ impl Gateway {
                     let description = "write rows of the etcd layer";
                     self.audit_repeated(&description, description);
                 } else {
-                    // Read the reservation without the cache. Every tool starts with a read, and must find the
-                    // reservation even after a recovery lost its row.
+                    // Read from storage whether the range is reserved, bypassing the cache. If a recovery has lost the
+                    // row that marks the reservation, this read restores it. Administrative commands start with a read,
+                    // so they all get this repair.
                     if self.router.read_reservation().await? {
                         self.wait_for_keyspace_repair().await?;
                     }
@@ -90,8 +93,9 @@ impl Gateway {
             }
             self.router.require_unreserved().await?;
             let result = request().await;
-            // Check again: the range may have been reserved and filled in the meantime, and even an error can reveal a
-            // value. This read also keeps the reservation from hiding an acknowledged write; see `super::reservation`.
+            // Check again: the range may have been reserved and filled during the request, and even an error can reveal
+            // a value of the etcd layer. This check also ensures that a client's write is not acknowledged if a
+            // concurrent reservation has hidden it; see `super::reservation`.
             match self.router.require_unreserved().await {
                 Ok(()) => result,
                 Err(error) if may_write => Err(error.may_have_happened()),

@@ -56,7 +56,8 @@ impl Gateway {
     pub async fn all_keys(&self, range: KeyRange, filter: &dyn KeyFilter) -> Result<Vec<Bytes>, Error> {
         loop {
             let mut ranges = self.readable_ranges(range.clone())?;
-            // Check the reservation up front. Otherwise all rows of the etcd layer would be read only to be discarded.
+            // Check up front whether the etcd layer's range is reserved. Otherwise all its rows would be read only to
+            // be discarded.
             if self.needs_reserved_check(&ranges) && self.router.is_reserved().await? {
                 ranges = self.readable_ranges(range.clone())?;
             }
@@ -104,8 +105,9 @@ impl Gateway {
         let Some(first) = order.next(&mut ranges) else {
             return Ok(ScanPage::default());
         };
-        // A descending scan's `next` is this range's start, rather than the end of the following range. The ranges are
-        // the user's prefixes, and a prefix is usually valid text, whereas its end key often is not.
+        // When a descending scan has finished this range, it reports the range's start as `next`, although the end of
+        // the following range would also work. Each range is one of the user's key prefixes, so its start is usually
+        // valid text, whereas its end often is not.
         let start = Bytes::from(first.start.clone());
         let subject = KeyAndSize(start.clone(), 0);
         let origin = self.origin();

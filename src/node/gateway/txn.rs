@@ -20,8 +20,8 @@ use crate::{
     txn::{CommitSizeLimit, HeldLocks},
 };
 
-/// Maximum size in bytes of a tool's transaction on the etcd layer's rows that may use the reserve space of a full
-/// disk.
+/// Maximum size in bytes up to which an administrator's transaction on the etcd layer's rows may use the space that is
+/// kept in reserve on a full disk.
 const RESERVE_TXN_BYTES_MAX: usize = 1 << 10;
 
 /// Keys that a transaction has locked. Dropping this value releases the locks.
@@ -76,10 +76,10 @@ impl Gateway {
         send().await
     }
 
-    /// Runs a tool's program on the rows of the etcd layer.
+    /// Runs a transaction on the rows of the etcd layer for an administrative tool, such as `matrixkv ctl`.
     async fn transact_for_tool(&self, program: Program, id: Option<WriteId>) -> Result<ProgramResult, Error> {
-        // Let small programs use the disk's reserved space. To free a full disk, a tool must write an etcd keyspace's
-        // head row before it can delete the keyspace.
+        // Let small transactions use the disk's reserved space. An administrator who deletes an etcd keyspace to free a
+        // full disk must first write that keyspace's metadata row.
         let may_use_reserve = program.bytes() <= RESERVE_TXN_BYTES_MAX;
         let steps = program.then.len();
         let program = match self.router.keyspaces() {
@@ -101,7 +101,8 @@ impl Gateway {
         let mut result = self
             .guard_reserved_range(may_write, || self.measure_with_key("txn", subject, encoded_bytes, request))
             .await?;
-        // Drop the results of the steps that `fence_writers` added, which the tool does not expect.
+        // Drop the results of the steps that `fence_writers` appended to the program. The client did not send those
+        // steps, and expects no results for them.
         if let Some(results) = result.results.as_mut().filter(|_| result.conditions_held) {
             results.truncate(steps);
         }

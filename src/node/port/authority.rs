@@ -9,8 +9,8 @@
 const AUTHORITY_INDEX: u64 = 1;
 /// The header name `:authority`, as plain text and Huffman-encoded.
 const AUTHORITY_NAMES: [&[u8]; 2] = [b":authority", &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f]];
-/// The byte that overwrites the value: the letter X as plain text, and its Huffman code, which is exactly eight bits
-/// long.
+/// The byte with which each byte of an `:authority` value is overwritten: the letter X as plain text, and the Huffman
+/// code of X, which is exactly eight bits long.
 const FILLER_BYTES: [u8; 2] = [b'X', 0xfc];
 
 /// What an HPACK integer encodes.

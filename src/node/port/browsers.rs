@@ -58,8 +58,8 @@ impl BrowserGuard {
             return Some(forbidden("a page of another site may neither read nor change anything here"));
         }
         let host = host_name(request.headers.get(header::HOST)?);
-        // With TLS, a rebound name fails the handshake. Clients in containers are exempt: they run no browser, and
-        // Docker resolves many aliases for them.
+        // Skip the `Host` check where DNS rebinding cannot work. With TLS, a rebound name fails the handshake. Clients
+        // in containers run no browser, and Docker gives them many aliases for this node.
         if self.is_safe_host(&host)
             || env.network().has_tls()
             || self.requires_token()
@@ -67,7 +67,8 @@ impl BrowserGuard {
         {
             return None;
         }
-        // A joining node may dial Prophet's URL by any alias. Unlike a browser, it sends no header but `Host`.
+        // A joining node may reach Prophet's URL through any DNS alias, so exempt it from the `Host` check. It differs
+        // from a browser in sending no header but `Host`.
         let is_node = port_type == PortType::Tool && request.headers.len() == 1;
         if is_node || matches!(request.uri.path(), "/health" | "/ready") {
             return None;
@@ -85,8 +86,8 @@ impl BrowserGuard {
             || PRIVATE_SUFFIXES.iter().any(|suffix| host.ends_with(suffix))
     }
 
-    /// Returns whether clients need a token. A foreign page has none, so the `Host` check can be skipped. It must be,
-    /// because the console prompts for a token only after a 401.
+    /// Returns whether clients need an access token. If so, the `Host` check is skipped: a foreign web page has no
+    /// token, and the web console must get a 401 instead of a 403 in order to prompt for one.
     fn requires_token(&self) -> bool {
         self.access.as_ref().is_some_and(|access| matches!(access.caller(None), Caller::Unauthenticated(_)))
     }

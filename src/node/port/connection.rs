@@ -28,8 +28,8 @@ pub struct Connection {
 /// The signals that tell a connection to close.
 pub(super) struct CloseSignals {
     pub closing: Signal,
-    /// Raised when a newer connection needs this one's slot. Set only on a spare connection, which was accepted beyond
-    /// the port's connection limits to serve health probes.
+    /// Raised when this connection must close to make room for a newer one. Set only on a connection that was accepted
+    /// beyond the port's connection limits, to serve health probes.
     pub evicted: Option<Signal>,
 }
 

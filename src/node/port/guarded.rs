@@ -97,7 +97,8 @@ pub struct GuardedStream {
     progress: Arc<RequestProgress>,
     /// How long a partial request may make no progress: `limits.header-timeout`.
     stall_timeout: Duration,
-    /// The stall timer of the current request, and the multiple of [`PROGRESS_BYTES`] that had arrived when it started.
+    /// The timer that fires if the current request stops arriving, and the request's progress when the timer was
+    /// started, in units of [`PROGRESS_BYTES`].
     stall_timer: Option<(usize, BoxFuture<'static, ()>)>,
     /// How long a streamed response may be idle after the client has half-closed the connection:
     /// `limits.request-deadline`.

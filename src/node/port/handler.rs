@@ -26,8 +26,8 @@ pub trait Handler: Send + Sync + 'static {
     /// `None` if it is a health probe, which is served anyway.
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response>;
 
-    /// Returns whether the client whose request begins with these bytes retries after a closed connection, but not
-    /// after a 503.
+    /// Returns whether an overloaded node should close the connection instead of responding with 503, given the first
+    /// bytes of the request. Some clients retry only after a closed connection.
     fn prefers_close(_head: &[u8]) -> bool {
         false
     }
@@ -84,8 +84,8 @@ impl Handler for ErasedHandler {
     }
 }
 
-/// Serves the routes of an auxiliary port, such as Prophet's client URL. All of them are cheap, so all are treated as
-/// health probes.
+/// Serves the routes of an auxiliary port, such as Prophet's client URL. All of them are cheap, so they are served even
+/// beyond the port's connection limits, like health probes.
 impl DynHandler for Router {
     fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
         TowerToHyperService::new(Router::clone(&self)).call(request).map(|Ok(response)| response).boxed()

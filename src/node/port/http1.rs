@@ -57,7 +57,8 @@ pub(super) struct Http1Server {
     buffers: ReadBufferPools,
     /// Value of the `Keep-Alive` response header. `None` if the port does not close idle connections.
     keep_alive: Option<HeaderValue>,
-    /// Each running [`Takeover`] holds a clone of this sender, so that a shutdown can wait for all of them.
+    /// Each response that has taken over its connection to stream events (see [`Takeover`]) holds a clone of this
+    /// sender, so that a shutdown can wait for all of them.
     streaming: mpsc::Sender<Infallible>,
 }
 
@@ -203,7 +204,8 @@ impl<H: Handler> Http1Connection<'_, H> {
         let supports_chunked = head.version != Version::HTTP_10;
         let connection_header = head.headers.get(header::CONNECTION);
         let wants_keep_alive = connection_header.is_some_and(|connection_header| connection_header.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
-        // Reading the body would send `100 Continue`, which makes such a client transmit it.
+        // A client that sends `Expect` waits for `100 Continue` before it transmits the body. Do not drain such a body
+        // later: reading it would send `100 Continue`, and the client would transmit it for nothing.
         let expects_continue = head.headers.contains_key(header::EXPECT);
         let shared_body = (!body.is_end_stream()).then(|| SharedRequestBody::new(body));
         let mut refusal = self.server.browsers.reject_if_foreign(self.env, self.server.port_type, self.client, &head);

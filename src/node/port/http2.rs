@@ -32,9 +32,9 @@ use super::{
 /// bytes that a client can send before the node has accounted for them. A large request takes one round trip per
 /// window.
 const CALL_WINDOW_BYTES: RangeInclusive<usize> = 64 << 10..=512 << 10;
-/// Size of a connection's flow-control window, as a multiple of a call's window. `h2` closes a connection whose unread
-/// frames, counted as 256 bytes each, exceed half of its window, and a single call may fill its own window with 7-byte
-/// keep-alives.
+/// Size of a connection's flow-control window, as a multiple of one call's window. The factor is large because `h2`
+/// counts each unread frame as 256 bytes, and closes the connection if they exceed half of its window. A single call
+/// can fill its own window with tiny frames, such as 7-byte lease keep-alives.
 const CONNECTION_WINDOW_FACTOR: usize = 128;
 /// Response bytes that may be buffered for one call, in addition to its latest response.
 const SEND_BUFFER_BYTES: usize = 16 << 10;
@@ -59,7 +59,8 @@ pub(super) async fn serve(
         is_broken: is_broken.clone(),
     }));
     let service = service_fn(|request: Request<Incoming>| {
-        // Browsers use HTTP/2 on a TLS port. A page can embed only a `GET`, which gRPC never uses.
+        // Forbid embedding only for `GET`. Browsers use HTTP/2 on a TLS port, and a web page can embed only the
+        // response to a `GET`, a method that gRPC never uses.
         let is_page = request.method() == http::Method::GET;
         handler.clone().handle(request.map(Body::new)).map(move |mut response| {
             if is_page {

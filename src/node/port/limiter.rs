@@ -12,13 +12,14 @@ use matrixkv_env::{Signal, SignalSender};
 /// Counts of a port's open connections.
 #[derive(Default)]
 struct ConnectionCounts {
-    /// Number of connections within the limits. Excludes spare connections.
+    /// Number of connections within the limits. Excludes those accepted beyond the limits for health probes.
     total: usize,
     /// Number of connections within the limits, by client address.
     per_client: BTreeMap<String, usize>,
     /// Number of connections that were accepted beyond the limits, for health probes.
     spare: usize,
-    /// Eviction handles of the newest spare connections. Dropping one signals its connection to close.
+    /// Handles for closing the newest connections that were accepted beyond the limits, for health probes. Dropping a
+    /// handle signals its connection to close.
     evictions: VecDeque<SignalSender>,
 }
 
@@ -30,7 +31,8 @@ pub(super) struct ConnectionLimiter {
     spare_max: usize,
 }
 
-/// Counts a connection as open until dropped. Holds the client's address, or `None` for a spare connection.
+/// Counts a connection as open until dropped. Holds the client's address, or `None` for a connection that was accepted
+/// beyond the limits, for health probes.
 pub(super) struct ConnectionPermit(Arc<Mutex<ConnectionCounts>>, Option<String>);
 
 impl ConnectionLimiter {
@@ -42,13 +44,14 @@ impl ConnectionLimiter {
         ConnectionLimiter { open, total_max, per_client_max, spare_max }
     }
 
-    /// Returns whether all connections have closed, ignoring spare ones.
+    /// Returns whether all connections have closed, ignoring those accepted beyond the limits for health probes.
     pub fn is_idle(&self) -> bool {
         lock(&self.open).total == 0
     }
 
-    /// Admits a connection from the address `from`, or returns `None` if even the spare slots are full. A spare
-    /// connection also gets the signal that evicts it.
+    /// Admits a connection from the address `from`. Beyond the limits, it gets one of a few spare slots for health
+    /// probes, and a signal that is raised when it must give that slot up. Returns `None` if even the spare slots are
+    /// full.
     pub fn admit(&self, from: &str) -> Option<(ConnectionPermit, Option<Signal>)> {
         let ConnectionLimiter { open, spare_max, .. } = self;
         let mut counts = lock(open);
@@ -71,8 +74,8 @@ impl ConnectionLimiter {
             return Some((ConnectionPermit(open.clone(), Some(from.to_owned())), None));
         }
         log::warn!(from, client_count, all = counts.total, "too many connections; this one gets no data");
-        // Evict the oldest spare connection. Otherwise connection pools that connect before they have a request would
-        // hold all spare slots.
+        // Evict the oldest of the connections that were accepted beyond the limits. Otherwise client pools that connect
+        // before they have a request would hold all the slots that are meant for health probes.
         if counts.evictions.len() >= spare_max / 2 {
             counts.evictions.pop_front();
         }

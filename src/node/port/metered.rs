@@ -78,8 +78,8 @@ impl<'a, S> MeteredStream<'a, S> {
         }
     }
 
-    /// Reserves memory for the header bytes received so far. Body bytes are never charged, because before a request
-    /// begins hyper reads again only if its headers are incomplete.
+    /// Reserves memory for the request header bytes received so far. Body bytes are never charged: until hyper passes a
+    /// request to its handler, it reads again only if the headers are incomplete.
     fn reserve_header_memory(&mut self) -> io::Result<()> {
         let bytes = self.progress.bytes();
         if !self.progress.is_in_request() && bytes > self.reserved_header_bytes {

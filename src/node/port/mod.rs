@@ -83,7 +83,7 @@ impl Port {
         Ok(Port { env: env.clone(), port_type, address: address.to_owned(), listener })
     }
 
-    /// Returns the address as it was configured.
+    /// Returns the port's listen address as it was configured.
     pub fn address(&self) -> &str {
         &self.address
     }

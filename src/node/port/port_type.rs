@@ -9,7 +9,8 @@ use strum::VariantArray;
 /// File descriptors that client connections may not use. They are reserved for files, the runtime and connections to
 /// other nodes.
 const RESERVED_DESCRIPTORS: usize = 80;
-/// Connection limit of the tool and monitoring ports, whose clients are few and disconnect after one request.
+/// Connection limit of the auxiliary HTTP ports, such as Prophet's client URL and the monitoring port. Their clients
+/// are few, and disconnect after one request.
 const TOOL_CONNECTIONS_MAX: usize = 16;
 
 /// The type of a port, which decides how it limits, times out and guards its connections.
@@ -66,9 +67,9 @@ impl PortType {
         }
     }
 
-    /// Returns whether the port closes while the node is isolated. A Redis Sentinel client looks up the master only
-    /// when its connection breaks, and Lettuce and node-redis then query only the first sentinel that accepts their
-    /// connection.
+    /// Returns whether the port closes while the node is cut off from the cluster, to make clients fail over. A Redis
+    /// Sentinel client looks up the master only when its connection breaks, and Lettuce and node-redis then query only
+    /// the first sentinel that accepts their connection.
     pub(super) fn closes_when_isolated(self) -> bool {
         self == PortType::Redis
     }

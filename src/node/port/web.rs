@@ -81,8 +81,8 @@ async fn serve_http1_or_http2(
     }
 }
 
-/// Opens a port for a tool, such as the fault injection hook. The returned future serves `routes` until `stop` is
-/// raised.
+/// Opens an auxiliary HTTP port, such as the one for injecting faults in tests. The returned future serves `routes`
+/// until `stop` is raised.
 pub async fn serve_tool(
     env: &Platform,
     address: &str,

@@ -26,11 +26,11 @@ pub struct AddressBook {
     pub settings: Option<ClusterSettings>,
     /// The cluster version that Prophet last sent.
     pub version: ClusterVersion,
-    /// Fencing state: the last seen versions of other nodes' data directories, and the reason if this node's own was
-    /// rejected.
+    /// State for detecting a stale copy of a data directory: the last seen versions of other nodes' directories, and
+    /// the reason if this node's own directory was rejected as stale.
     pub versions: SavedVersions,
-    /// Stores that only a peer has reported, but neither Prophet nor a local replica. They may belong to a copy of the
-    /// cluster, so they are not persisted and cannot make this node exit.
+    /// Stores that only another node has reported, and that neither Prophet nor a local replica has confirmed. They may
+    /// belong to a copy of this cluster, so they are not persisted, and their messages cannot make this node exit.
     #[serde(skip)]
     pub unconfirmed: BTreeSet<StoreId>,
 }
@@ -106,7 +106,7 @@ impl AddressBook {
         stores.map(|store| store.node).chain(members.map(|member| member.node))
     }
 
-    /// Returns whether the store of the data directory `node` is removed or lost.
+    /// Returns whether the store whose data directory has the token `node` is removed or lost.
     pub(crate) fn is_gone(&self, node: NodeToken) -> bool {
         self.stores.values().any(|store| store.node == node && store.state.is_gone())
     }

@@ -24,12 +24,13 @@ use tokio::sync::oneshot;
 
 use super::Router;
 
-/// Maximum bytes of costly requests that a node has in flight to one nearby store. Reads and writes each have this
-/// budget.
+/// Maximum bytes of costly requests (scan pages and large writes) that a node has in flight to one nearby store. Reads
+/// and writes each have this budget.
 const IN_FLIGHT_BYTES_MAX: Threshold<u64> = threshold!("admitted-bytes", 2 << 20);
 /// A request is costly, and must pass the admission queue, if its bytes exceed [`IN_FLIGHT_BYTES_MAX`] divided by this.
 const COSTLY_REQUEST_DIVISOR: u64 = 64;
-/// A distant store's budget grows by [`IN_FLIGHT_BYTES_MAX`] for each multiple of this in its round-trip time.
+/// A store's budget of bytes in flight grows by [`IN_FLIGHT_BYTES_MAX`] for each multiple of this duration in its
+/// round-trip time, so that distance does not limit throughput.
 const ROUND_TRIP_STEP: Duration = Duration::from_millis(5);
 /// Estimated bytes per row, used to derive the cost of a page from its row limit.
 const ESTIMATED_ROW_BYTES: u64 = 256;
@@ -53,12 +54,15 @@ type AdmissionLane = (StoreId, bool);
 struct FairQueue {
     in_flight_bytes: u64,
     budget: u64,
-    /// Virtual time in bytes: the start tag of the most recently admitted request.
+    /// The virtual time of start-time fair queueing, in bytes: the virtual start time of the most recently admitted
+    /// request.
     virtual_time: u64,
-    /// The finish tag of each origin's last request, in bytes of virtual time.
+    /// For each sender, the virtual time at which its last request finishes: that request's virtual start time plus its
+    /// cost in bytes.
     finish_tags: BTreeMap<RequestOrigin, u64>,
     arrivals: u64,
-    /// The waiting requests with their costs, ordered by start tag and then by arrival.
+    /// The waiting requests with their costs, ordered by virtual start time (see start-time fair queueing) and then by
+    /// arrival.
     waiting: BTreeMap<(u64, u64), (u64, oneshot::Sender<AdmissionPermit>)>,
 }
 
@@ -108,7 +112,7 @@ impl AdmissionControl {
         receiver
     }
 
-    /// Returns `cost` bytes to the lane's budget, and admits the waiting requests that fit.
+    /// Returns `cost` bytes to the queue's budget, and admits the waiting requests that fit.
     fn release(&self, queue_key: AdmissionLane, cost: u64) {
         let mut admitted = Vec::new();
         {
@@ -134,8 +138,8 @@ impl AdmissionControl {
                 queue.budget
             );
             invariant!(queue.in_flight_bytes > 0 || queue.waiting.is_empty(), "costly requests wait in an idle lane");
-            // Drop the finish tags that `virtual_time` has passed. Such an origin's next request starts at
-            // `virtual_time`, exactly like that of a new origin.
+            // Forget the senders whose last request finishes before `virtual_time`. Their next request starts at
+            // `virtual_time` anyway, exactly like that of a new sender.
             if queue.finish_tags.len() > 2 * queue.waiting.len() {
                 queue.finish_tags.retain(|_, finish_tag| *finish_tag > queue.virtual_time);
             }

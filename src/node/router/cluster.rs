@@ -101,8 +101,8 @@ impl Router {
             if let Ok(Response::Routes { routes, stores }) = response {
                 lock(&self.state).has_cluster_contact = true;
                 lock(&self.address_book).update_from_peer(stores);
-                // Continue with the next peer unless this one had a new descriptor or term. A peer that is equally
-                // stale only repeats the leader that this node has just cleared from its cache.
+                // Continue with the next peer unless this one had a new shard descriptor or term. A peer that is as
+                // stale as this node would only return the same old leader, which has just failed.
                 let is_known = |route: &ShardRoute| lock(&self.state).cache.has_same_shard_and_term(route);
                 let (known, others): (Vec<_>, Vec<_>) = routes.into_iter().partition(is_known);
                 self.update_routes(&known);
@@ -198,8 +198,8 @@ impl Router {
         }
     }
 
-    /// Confirms the stores that only a peer has reported (see `AddressBook::unconfirmed`) if they share a shard with
-    /// this node.
+    /// Marks stores as confirmed members of this cluster if they share a shard with this node. Until then, a store that
+    /// only a peer has reported is not trusted; see `AddressBook::unconfirmed`.
     pub(crate) fn confirm_neighbours(&self) {
         let unconfirmed = lock(&self.address_book).unconfirmed.clone();
         for store in unconfirmed {
@@ -228,7 +228,7 @@ impl Router {
     }
 
     /// Builds this node's inventory for a recovery: its replicas and what it knows about the cluster, including its
-    /// copy of the `policy`.
+    /// copy of the users and settings (`policy`).
     pub fn inventory(&self, policy: Option<Policy>) -> Inventory {
         let (routes, stores) = self.routes_and_stores();
         let address_book = lock(&self.address_book).clone();

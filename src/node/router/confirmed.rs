@@ -22,11 +22,12 @@ pub(super) struct ReadConfirmations(BTreeMap<ShardId, ReadConfirmation>);
 
 /// A linearizable read that a local replica served, which proves that the replica had everything committed before it.
 struct ReadConfirmation {
-    /// The shard's epoch version at the read. A later version voids the confirmation, because a merge adds keys that
-    /// the read did not cover.
+    /// The shard's epoch version when the linearizable read was served. After the version changes, that read no longer
+    /// proves that the replica is up to date, because a merge adds keys that it did not cover.
     epoch_version: u64,
     read_started_at: Instant,
-    /// When the confirmation was last renewed, or a background read to renew it was started.
+    /// When the replica's last linearizable read began, or a background read was last started in order to have a more
+    /// recent one.
     refreshed_at: Instant,
 }
 
@@ -70,8 +71,8 @@ impl Router {
         }
     }
 
-    /// Sends a get or a scan to the local replica as a local read if that replica satisfies `freshness`, and as a
-    /// linearizable read otherwise.
+    /// Sends a get or a scan. If the local replica is recent enough for `freshness`, it serves the read from its
+    /// applied state, without a read index. Otherwise the read is linearizable.
     pub async fn send_recent(
         &self,
         origin: RequestOrigin,
@@ -116,8 +117,8 @@ impl Router {
                 order: Order::Ascending,
                 is_part: false,
             };
-            // Ignore a failure: the replica's last linearizable read then becomes too old, and later reads are
-            // linearizable instead of local.
+            // Ignore a failure. Without a recent linearizable read, the replica soon counts as too stale, and later
+            // reads use a read index again.
             self.env.spawn("confirm a replica", async move { drop(router.send(read).await) });
         }
         let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();

@@ -63,9 +63,9 @@ pub struct BootstrapStatus {
     pub cluster_id: u64,
     /// Whether the node has quarantined corrupt files, and so has belonged to a cluster before.
     pub had_cluster: bool,
-    /// Whether the node has `peers` configured and accepts writes.
+    /// Whether the node was configured with a `peers` list for bootstrapping the cluster, and accepts writes.
     pub takes_writes: bool,
-    /// Whether the node serves keys, regardless of `peers`.
+    /// Whether the node serves client requests for keys, with or without a configured `peers` list.
     #[serde(default)]
     pub serves: bool,
     /// The token that identifies the node's data directory.

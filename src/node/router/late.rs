@@ -58,8 +58,9 @@ impl RouterState {
         self.slow_read_store.filter(|(_, until)| now < *until).map(|(store, _)| store)
     }
 
-    /// Returns a voter on another store if the `usual` replica's store is slow to serve reads. The slow store may
-    /// remain leader: as long as it has nothing to write, a hung disk blocks only its reads of cold rows.
+    /// Returns a voter on another store if the `usual` replica's store is slow to serve reads. No election would solve
+    /// that: a leader with a hung disk stays leader as long as it has nothing to write, although its reads of uncached
+    /// rows block.
     #[inline]
     pub(super) fn alternative_read_replica(
         &mut self,
@@ -124,8 +125,8 @@ impl Router {
                 Some(AttemptOutcome::Hedged(outcome))
             };
             let new_leader = async {
-                // Keep waiting while the old leader is responsive: it will still respond, and only it knows the outcome
-                // of a write without an id.
+                // For a write without an idempotency id, keep waiting as long as the old leader is responsive. It will
+                // still respond, and no other store knows the write's outcome.
                 while !successor::new_leader_knows_outcome(op) && !self.is_unresponsive(store) {
                     self.env.sleep(LEADER_POLL_INTERVAL).await;
                 }

@@ -46,7 +46,8 @@ impl ResponseRecency {
         match self {
             ResponseRecency::JustNow | ResponseRecency::Recently => false,
             ResponseRecency::LongAgo => !op.is_read(),
-            // Skip the ping for a later page of an export, because no other store can serve it.
+            // Skip the ping for a later page of an export, because only the store that served the first page can serve
+            // it.
             ResponseRecency::Unresponsive => op.view_holder().is_none(),
         }
     }

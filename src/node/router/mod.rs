@@ -94,18 +94,19 @@ const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
 const READ_ATTEMPTS_MIN: u32 = 4;
 /// How long a shard's reads go to its leader after the follower on this node failed to serve one.
 const FOLLOWER_BYPASS_TIME: Duration = Duration::from_secs(1);
-/// How long a write is retried while leadership moves away from a full disk. The Redis port times out soon afterwards,
-/// and could then no longer report that the write had no effect.
+/// How long a write is retried while leadership moves away from a store with a full disk. A longer wait would run into
+/// the Redis port's timeout, and the client would then get an unknown outcome instead of a definite refusal.
 const FULL_DISK_WAIT: Duration = Duration::from_millis(1500);
 /// Initial delay before a retry, doubled up to [`RETRY_DELAY_MAX`]. The delay starts short because a shard that was
 /// split or moved soon has a leader.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(160);
-/// One in this many attempts is followed by a backoff even if it returned a new route. Otherwise two stores that each
-/// report the other as leader would cause a busy loop.
+/// Every n-th attempt of a request is followed by a backoff, where n is this number, even if it returned a new route.
+/// Otherwise two stores that each report the other as leader would cause a busy loop.
 const ATTEMPTS_PER_BACKOFF: u32 = 4;
-/// Number of attempts to read an export page from a store that holds the export's point-in-time view but no longer has
-/// a replica. That store may be dead, so later attempts go to a replica, which reports that the export has expired.
+/// How many attempts at an export's next page go to the store that served its earlier pages, if that store no longer
+/// has a replica of the shard. That store may be dead, so later attempts go to a current replica, which reports that
+/// the export has expired.
 const FORMER_VIEW_HOLDER_ATTEMPTS: u32 = 2;
 
 const NOT_REGISTERED: &str = "this node is not registered with Prophet yet";
@@ -124,8 +125,8 @@ struct RouterState {
     cluster: ClusterId,
     /// The member that leads Prophet, as last reported.
     prophet_leader: ReplicaId,
-    /// Whether another node, or this node's own Prophet member, has responded since startup. A node that runs on a
-    /// stale copy of its data directory gets no response.
+    /// Whether another node, or this node's own Prophet member, has responded since startup. A node that was started on
+    /// a stale copy of its data directory never gets a response, and so never becomes ready.
     has_cluster_contact: bool,
     /// When Prophet last responded to this node.
     last_prophet_contact: Option<Instant>,
@@ -134,8 +135,8 @@ struct RouterState {
     /// Shards whose follower on this node failed to serve a read, each with the time until which reads go to the
     /// leader.
     lagging_followers: BTreeMap<ShardId, Instant>,
-    /// The last store whose pending read was served sooner by another store, and the time until which reads prefer
-    /// other stores.
+    /// The store that reads currently avoid, because another replica served a read that was still pending there, and
+    /// the time until which they avoid it.
     slow_read_store: Option<(StoreId, Instant)>,
     rotation: ReplicaRotation,
     last_responses: LastResponses,
@@ -463,8 +464,8 @@ impl Router {
             if recency.needs_ping(op) { Box::pin(self.ping(op, peer.store, &address, remaining)).await } else { Some(remaining) };
         let outcome = match remaining {
             Some(remaining) => self.try_peer(op, &route, peer, &address, retry_state, remaining).await,
-            // Skip the backoff: a scan hits the unresponsive store in one shard after another, so the delays would add
-            // up.
+            // Skip the backoff on the first retry. A scan meets the same unresponsive store in one shard after another,
+            // so the delays would add up.
             None if recency == ResponseRecency::Unresponsive && retry_state.retry_count == 0 => {
                 return AttemptOutcome::RetryNow(self.on_no_response(&route, peer.store));
             }
@@ -479,9 +480,9 @@ impl Router {
         let has_listed = matches!(outcome, AttemptOutcome::Done(OpResult::Range(RangeReply::Listed { .. })));
         planted!(ForgetListingLeader, let has_listed = false);
         if has_listed {
-            // Cache the replica as leader, because only a leader serves a list, and watches rely on that to find it. If
-            // a watch's lists and polls both rotated through the replicas, every list could reach the leader and every
-            // poll miss it.
+            // Cache this replica as the leader, because only a leader serves a list request. Watches depend on that to
+            // find the leader for their polls. Otherwise their lists and polls would share the round-robin choice of a
+            // replica, and every list could reach the leader while every poll misses it.
             lock(&self.state).cache.record_leader(route.shard.id, peer.replica);
         }
         let is_refused = matches!(outcome, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_));
@@ -698,8 +699,8 @@ impl Router {
     /// replicas.
     ///
     /// If no cached shard contains the key, the preceding shard is used: it may have held the key before a split, and
-    /// its refusal then carries the new route. Later pages of an export go to the store that holds the export's view,
-    /// even if its replica has moved away.
+    /// its refusal then carries the new route. Later pages of an export go to the store that holds the export's
+    /// point-in-time view of the shard, even if its replica has moved away.
     fn choose_replica(
         &self,
         op: &Op,

@@ -39,7 +39,8 @@ pub(crate) struct ScanPart {
     pub rows: Vec<(Bytes, Bytes)>,
     /// The position of the next page; `None` at the end of the range.
     pub next: Option<Bytes>,
-    /// The revision to pass to [`Router::is_unchanged`]. A part without one cannot be checked and must be read again.
+    /// The revision to pass to [`Router::is_unchanged`]. A page without one cannot be checked for changes, and must be
+    /// read again.
     pub revision: Option<u64>,
     /// Whether the rows were read atomically. False if the read may have continued past a lock.
     pub is_atomic: bool,
@@ -104,8 +105,9 @@ impl Router {
     /// Returns whether the keys in `span` stayed unchanged from its revision until some moment during this call.
     pub(crate) async fn is_unchanged(&self, span: Span) -> Result<bool, Error> {
         if !self.supports_version(ClusterVersion::SAFE_DEFAULTS) {
-            // Every write and every lock raises the shard's revision. A list stops at the end of its shard, so the
-            // comparison also detects a split.
+            // Before cluster version 18, compare the revision of the whole shard, which every write and every lock
+            // raises. A list request reports that revision and stops at the end of its shard, so the comparison also
+            // detects a split.
             return Ok(self.list(&span.range, 0).await?.span == span);
         }
         match self.send(RangeOp::Check(span).into()).await? {

@@ -28,7 +28,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 struct PingState {
     /// When the last ping was sent, and whether it is still in flight.
     last_ping: Option<(Instant, bool)>,
-    /// When the first ping since the store's last response was sent.
+    /// When the oldest of the unanswered pings to the store was sent, or `None` if the store has responded since the
+    /// last ping.
     no_response_since: Option<Instant>,
     last_response_at: Instant,
     /// When the store last responded with [`Response::Stalled`].
@@ -147,8 +148,9 @@ impl Router {
             .is_some_and(|ping_state| ping_state.is_stalled() || ping_state.is_silent(self.election_timeout, now))
     }
 
-    /// Returns whether the shard of `key` lacks a quorum only because of stores that were stalled within the last
-    /// `period`. Each call also starts any due pings to the shard's voters.
+    /// Returns whether the shard of `key` lacks a quorum only because of stores that were stalled (running but not
+    /// making progress, as on a hung disk) within the last `period`. Each call also starts any due pings to the shard's
+    /// voters.
     pub fn is_quorum_stalled(&self, key: &[u8], period: Duration) -> bool {
         let Some(route) = lock(&self.state).cache.find_before_arc(key).cloned() else { return false };
         route.shard.voters().for_each(|peer| self.begin_ping(peer.store));
@@ -182,7 +184,7 @@ impl Router {
     }
 
     /// Pings up to [`PINGED_PEERS_MAX`] peers, and returns the lower median of their typical round-trip times. A high
-    /// value means that this node is the distant one.
+    /// value means that this node is far from most of its peers.
     pub(crate) fn measure_peers(&self) -> Duration {
         let own = self.store();
         let address_book = self.address_book();

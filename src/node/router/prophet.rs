@@ -39,7 +39,8 @@ pub struct ProphetClient {
     /// The configured client URLs of Prophet's members.
     discovery_urls: Arc<Vec<String>>,
     leader: Arc<Mutex<Option<String>>>,
-    /// The adaptive timeout used until this node has a store. Before then, it has no round-trip measurements.
+    /// The timeout for calls to Prophet until this node has registered its store. It grows after each timeout, because
+    /// the node has no round-trip measurements yet.
     registration_timeout: Arc<Mutex<Backoff>>,
 }
 
@@ -129,7 +130,8 @@ impl ProphetClient {
                 }
                 Ok(_) => reason = format!("{address} answered something else"),
                 Err(error) => {
-                    // Forget this leader, so that the next request does not wait for the same timeout again.
+                    // Forget the cached leader if it is the member that just failed, so that the next request does not
+                    // wait for the same timeout again.
                     if last_leader.as_ref() == Some(&address) {
                         self.set_leader(None);
                     }
@@ -217,8 +219,8 @@ let names = names.join(", ");
         first.map(|found| self.save_members(found)).ok_or(reason)
     }
 
-    /// Returns whether the discovered leader is on a removed or lost store. Such members can elect a leader among
-    /// themselves, which would hide the real members.
+    /// Returns whether the discovered Prophet leader is on a removed or lost store. Former members on such stores can
+    /// elect a leader among themselves, and following it would keep this node from finding the real members.
     fn is_led_by_gone_store(&self, found: &DiscoveredMembers) -> bool {
         planted!(ListenToGivenUp, return false);
         let address_book = self.address_book.lock().expect("no holder panics");

@@ -20,8 +20,8 @@ pub struct KnownOperators {
 impl Router {
     /// Sends a request to Prophet's leader.
     pub(crate) async fn send_to_prophet(&self, request: ProphetRequest) -> Result<ProphetReply, Error> {
-        // Only user changes wait for the cluster to accept writes. A new cluster may need settings and operators to
-        // become replicated.
+        // Refuse only changes to users while a new cluster does not accept writes yet. Changes to settings and
+        // operators must go through, because the cluster may need them to become replicated.
         if request.changes_users() {
             self.require_writable()?;
         }

@@ -77,19 +77,21 @@ impl Router {
         }
     }
 
-    /// Ensures that all future key versions in the cluster belong to `generation` or a later one. Idempotent.
+    /// Ensures that all future key versions in the cluster belong to `generation` or a later one. The generation is the
+    /// high part of a key's version, which a recovery or a restore raises so that no version is reused. Idempotent.
     pub(crate) async fn raise_generation(&self, generation: u64) -> Result<(), Error> {
         self.require_version(ClusterVersion::SAFE_DEFAULTS)?;
-        // Update Prophet first, because it chooses the generation of a recovered shard. Otherwise, recovering a shard
-        // that was already raised would move its versions backwards.
+        // Update Prophet before the shards, because Prophet chooses the generation (the high part of key versions) of a
+        // shard that is recovered from quorum loss. With its old value, it could move an already raised shard's
+        // versions backwards.
         self.send_prophet_command(ProphetRequest::RaiseGeneration(generation)).await?;
         let shard_ranges = lock(&self.state).cache.split_at_boundaries(&KeyRange::all());
         let results = stream::iter(shard_ranges).map(|range| self.raise_generation_in(range, generation));
         results.buffer_unordered(CONCURRENT_SHARDS_MAX.get()).try_collect().await
     }
 
-    /// Raises the generation of each shard in `range`. Splits and merges preserve the generation, so each key needs to
-    /// be covered only once.
+    /// Raises the generation (the high part of key versions) of each shard in `range`. Splits and merges preserve the
+    /// generation, so each key needs to be covered only once.
     async fn raise_generation_in(&self, range: KeyRange, generation: u64) -> Result<(), Error> {
         let mut key = Bytes::from(range.start.clone());
         while range.contains(&key) {
@@ -132,7 +134,9 @@ impl Router {
         let page = self.page(RequestOrigin::default(), range, 1, 1, ScanDetail::Values).await?;
         // Only the shard that currently owns the key serves the scan, so its route is cached by now.
         let is_inside = lock(&self.state).cache.find(key).is_some_and(|route| route.shard.range.start != key);
-        // Prophet's only other reason to refuse is size. An empty shard cannot be too large, so that refusal is stale.
+        // Prophet refuses a merge either because it knows no boundary at `key`, or because the shards are too large.
+        // Its information is stale if the boundary does exist in the first case, or if the shard is empty in the
+        // second.
         if !is_inside && (sees_no_boundary || page.rows.is_empty()) {
             return Err(Error::new(
                 Cause::ProphetUnavailable,

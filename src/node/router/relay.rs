@@ -60,7 +60,7 @@ struct RelayClientInner {
 struct RelaySearch {
     /// The client address of the current relay, if one was found.
     via: Option<String>,
-    /// The number of rounds that found a relay.
+    /// The number of ping rounds in which the address was reachable through some relay.
     successful_rounds: u32,
     last_failure: Instant,
 }

@@ -17,18 +17,18 @@ use crate::{Keyspaces, error::Error};
 /// Number of keys to list per page when deleting clients' keys from the etcd layer's range.
 const DELETE_PAGE_ROWS: u32 = 256;
 
-/// Returns the part of `range` that precedes the reserved range, if any.
+/// Returns the part of `range` that precedes the etcd layer's reserved range, if any.
 pub(crate) fn part_before_reserved(range: &KeyRange) -> Option<KeyRange> {
     range.intersection(&KeyRange { start: Vec::new(), end: RESERVED.to_vec() })
 }
 
-/// Returns the part of `range` that lies in the reserved range, if any.
+/// Returns the part of `range` that lies in the etcd layer's reserved range, if any.
 pub(crate) fn part_in_reserved(range: &KeyRange) -> Option<KeyRange> {
     let reaches = range.end.is_empty() || *range.end > *RESERVED;
     if reaches { range.intersection(&KeyRange::of_prefix(RESERVED)) } else { None }
 }
 
-/// Returns whether `parts`, which must be in ascending order, overlap the reserved range.
+/// Returns whether `parts`, which must be in ascending order, overlap the etcd layer's reserved range.
 pub(crate) fn overlaps_reserved(parts: &[KeyRange]) -> bool {
     parts.last().and_then(part_in_reserved).is_some()
 }
@@ -72,8 +72,8 @@ impl Router {
         self.read_reservation().await
     }
 
-    /// Reads from the stored rows whether the etcd layer's range is reserved, bypassing the cache. Rewrites the
-    /// reservation row if a recovery has lost it.
+    /// Reads from the stored rows whether the etcd layer's range is reserved, bypassing the cache. Rewrites the row
+    /// that marks the reservation if a recovery has lost it.
     pub(crate) async fn read_reservation(&self) -> Result<bool, Error> {
         // Use a scan, because a get is rejected if `limits.key-bytes-max` is shorter than this key.
         let first = self.scan_rows(KeyRange::of_key(RESERVED), 1, 1).await?.rows;
@@ -84,7 +84,8 @@ impl Router {
                 self.keyspaces().is_some_and(|keyspaces| keyspaces.is_keyspace_row(key, value))
             });
             if is_reserved || self.is_known_reserved() {
-                // Ignore a failure: the next reader finds the same rows and repeats this repair.
+                // Restore the row that marks the range as reserved. Ignore a failure, because the next reader repeats
+                // this repair.
                 let _ = self.send(Op::set(Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION_VALUE))).await;
             }
         }

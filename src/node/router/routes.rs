@@ -18,7 +18,8 @@ use matrixkv_base::{
 pub struct RouteCache {
     routes: BTreeMap<SortKey, Arc<ShardRoute>>,
     start_keys: BTreeMap<ShardId, Vec<u8>>,
-    /// Shards whose leader was inferred from a response. Such a leader's term may be later than the route's.
+    /// Shards whose cached leader was inferred from the fact that it served a request. Such a response carries no term,
+    /// so the leader may belong to a later term than the one in the cached route.
     leaders_without_term: BTreeSet<ShardId>,
 }
 
@@ -67,7 +68,8 @@ impl RouteCache {
         range.split_at_keys(&boundaries.cloned().collect::<Vec<_>>())
     }
 
-    /// Returns all routes in key order. A leader whose term is unknown is omitted.
+    /// Returns all routes in key order. A leader that was only inferred from serving a request is omitted, because it
+    /// may not belong to the route's term.
     pub fn all(&self) -> Vec<ShardRoute> {
         let without_inferred_leader = |route: &Arc<ShardRoute>| {
             let leader = route.leader.filter(|_| !self.leaders_without_term.contains(&route.shard.id));
@@ -76,7 +78,8 @@ impl RouteCache {
         self.routes.values().map(without_inferred_leader).collect()
     }
 
-    /// Returns the highest number of permanent quorum losses in any cached shard's epoch.
+    /// Returns the highest number of times that any cached shard was recovered from a permanent loss of its quorum, as
+    /// recorded in its epoch.
     pub fn max_quorum_losses(&self) -> u64 {
         self.routes.values().map(|route| route.shard.epoch.quorum_losses()).max().unwrap_or(0)
     }
@@ -104,7 +107,8 @@ impl RouteCache {
         }
         let overlapping: Vec<_> = self.overlapping(&route.shard.range).map(|other| other.shard.id).collect();
         overlapping.into_iter().for_each(|other| self.forget(other));
-        // The older route of the same shard may cover other keys.
+        // Also remove the same shard's previous route, which may cover other keys and so not be among the overlapping
+        // routes.
         self.forget(route.shard.id);
         self.start_keys.insert(route.shard.id, route.shard.range.start.clone());
         self.routes.insert(SortKey::new(&route.shard.range.start), Arc::new(route.clone()));

@@ -223,8 +223,9 @@ impl Rpc {
         self.finish(call, Err(CallError::NotSent));
     }
 
-    /// Fails the pending calls to `address` after their connection broke. A write that is not among the connection's
-    /// sent `writes` stays pending: it was issued after the break, and must not get an unknown outcome.
+    /// Fails the pending calls to `address` after their connection broke. A pending write that is not in `writes`, the
+    /// writes sent over that connection, is left alone: it was issued after the break, and must not get an unknown
+    /// outcome.
     pub fn on_connection_lost(&self, channel: Channel, address: &str, writes: &SentWrites) {
         for call in self.calls_to(channel, address) {
             let is_write = self.lock().calls.get(&call).is_some_and(|pending| pending.is_write);
@@ -291,7 +292,8 @@ mod tests {
         Rpc::new(env, network, "own:1".into(), mpsc::channel(1).0)
     }
 
-    /// The second write finds the send queue closed, which is reported only after the broken connection.
+    /// Two writes are pending when a connection breaks. Only the first was sent over it, so only that one gets an
+    /// unknown outcome. The second is then reported as not sent.
     #[tokio::test]
     async fn a_broken_connection_leaves_only_its_own_writes_unknown() {
         let rpc = rpc().await;

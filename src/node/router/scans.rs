@@ -16,7 +16,7 @@ use crate::{budget::PAGE_BYTES_MAX, error::Error};
 /// Maximum number of keys that a store counts per request, so that a long count does not block other scans.
 const COUNT_PAGE_KEYS: u64 = 10_000;
 
-/// Approximate limit on the key and value bytes in a store's response to a list or a watch poll.
+/// Approximate limit on the key and value bytes in a store's response when a watch lists its keys or polls for changes.
 pub const LIST_PAGE_BYTES: Threshold<usize> = threshold!("watch-page-bytes", 128 << 10);
 
 /// One page of scan results, possibly from several shards.
@@ -44,7 +44,7 @@ impl ScanPage {
 
 /// A page of rows with their versions.
 pub struct ListedPage {
-    /// The keys in scan order, each with what was found for it.
+    /// The keys in scan order, each with its value, version and remaining TTL.
     pub rows: Vec<(Bytes, Found)>,
     /// The key range that the page covers, and the revision at which it was read.
     pub span: Span,
@@ -238,8 +238,8 @@ impl PageCollector {
     /// Returns the collected page.
     pub fn finish(self) -> ScanPage {
         let next = self.unread_range.map(|rest| match (self.order, self.rows.last()) {
-            // An end key is exclusive, so the last returned key works as the position. Unlike a store's position, it is
-            // easy for a user to type.
+            // In a descending scan, `next` is the exclusive end key of the next page, so the last returned key will do.
+            // Unlike the position that the store reported, that key is easy for a user to type.
             (Order::Descending, Some((last, _))) => last.clone(),
             _ => Bytes::copy_from_slice(self.order.start_position(&rest)),
         });

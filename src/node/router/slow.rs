@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{RequestOrigin, Router};
 use crate::error::Error;
 
-/// Minimum interval between two log lines. Under overload, every request is slow.
+/// Minimum interval between two log lines about slow requests. Under overload, every request is slow.
 const SLOW_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of recent slow requests whose attempt summaries are kept for [`Router::slow_request_attempts`].
@@ -30,7 +30,8 @@ pub(super) struct RetryState {
     /// The error that caused the last retry.
     pub last_error: Option<Error>,
     pub origin: RequestOrigin,
-    /// Whether this is a local read; see [`matrixkv_base::wire::DataRequest::is_local`].
+    /// Whether this read is served from the local replica's applied state without a read index; see
+    /// [`matrixkv_base::wire::DataRequest::is_local`].
     pub is_local: bool,
     /// For a hedged read, the store at which the original attempt is still in flight.
     pub hedged_store: Option<StoreId>,
@@ -62,8 +63,8 @@ impl RetryState {
         }
     }
 
-    /// Returns the retry state for hedged attempts, which run in parallel with the current one. `error` describes its
-    /// delay.
+    /// Returns the retry state for hedged attempts, which run in parallel with the current one. `error` records why the
+    /// current attempt is considered late.
     pub fn hedged(&self, error: Error) -> RetryState {
         RetryState {
             retry_count: self.retry_count + 1,

@@ -86,8 +86,8 @@ impl Router {
             let mut state = lock(&self.state);
             let route = state.cache.find_before_arc(key)?.clone();
             let now = self.env.now();
-            // Do not always rely on the local replica: it may have been removed without knowing it, and then never
-            // learns of a new leader.
+            // Query the other replicas if the local one cannot be trusted to report a new leader. For example, it may
+            // have been removed from the shard without knowing it.
             let is_needed =
                 !state.has_replica_of(&route) || self.is_stalled(now) || self.seems_unresponsive(&state, old, now);
             (is_needed && state.leader_queries.try_acquire(route.shard.id, now)).then_some(route)?

@@ -61,8 +61,8 @@ impl ActiveAttempts {
         }
     }
 
-    /// Ensures that later attempts get numbers above `fence`, the number up to which a shard rejects this node's
-    /// primary locks.
+    /// Ensures that later transaction attempts get numbers above `fence`. A shard has reported that it rejects this
+    /// node's primary locks with numbers up to `fence`.
     pub fn advance_past_fence(&mut self, fence: u64) {
         self.last_number = self.last_number.max(fence);
     }

@@ -92,14 +92,14 @@ impl Transactions {
         }
     }
 
-    /// Records that a shard rejects primary locks of transactions numbered up to `fence`, so that later attempts use
-    /// higher numbers.
+    /// Ensures that later transaction attempts get numbers above `fence`. A shard has reported that it rejects this
+    /// node's primary locks with numbers up to `fence`.
     pub(super) fn advance_past_fence(&self, fence: u64) {
         lock(&self.active).advance_past_fence(fence);
     }
 
-    /// Commits an attempt that has locked all its keys. `settlements` must list each of those keys except the primary
-    /// key.
+    /// Commits a transaction attempt that has locked all its keys. `settlements` must list each of those keys except
+    /// the primary key, with its write if it has one.
     pub(super) async fn send_decision(
         &self,
         mut attempt: TxnAttempt,

@@ -35,7 +35,8 @@ const UNCHARGED_READ_BYTES: usize = 16 << 10;
 pub(super) struct LockPlan<'a> {
     /// The keys in sorted order, each with its kind of access.
     pub uses: &'a [(Bytes, KeyUse)],
-    /// The transaction's write id, preceded by the index of the key whose row records it.
+    /// The transaction's write id (its idempotency key), preceded by the index of the key in whose row that id is
+    /// recorded.
     pub id: Option<(usize, WriteId)>,
     /// Whether the transaction may use more disk space. See [`LockRequest::may_grow`].
     pub may_grow: bool,
@@ -48,7 +49,7 @@ pub(super) struct LockPlan<'a> {
 pub(super) enum LockOutcome {
     /// The attempt has locked and read all keys.
     Locked(LockedAttempt, Vec<ObservedKey>),
-    /// A shard has already recorded the transaction's write id, so this request is a retry.
+    /// A shard has already recorded the transaction's write id (its idempotency key), so this request is a retry.
     AlreadyExecuted(EarlierResult),
 }
 
@@ -59,7 +60,7 @@ pub(super) struct LockedAttempt {
     _memory: Reservation,
 }
 
-/// The recorded result of an earlier execution with the same write id.
+/// The recorded result of an earlier execution of a transaction with the same write id (idempotency key).
 pub(super) struct EarlierResult {
     pub conditions_held: bool,
     pub replay: Option<Replay>,
@@ -170,8 +171,9 @@ impl Transactions {
                     attempt.revision = observed.remove(before.len()).revision;
                     return Ok(LockOutcome::Locked(LockedAttempt { attempt, deadline, _memory: memory }, observed));
                 }
-                // Every written shard records a session's sequence number, but only the first stores the results. Retry
-                // in key order to reach that shard first.
+                // A shard has already seen this sequence number of the client's session, so the request is a retry.
+                // Every written shard records the number, but only the first stores the results. Lock again in key
+                // order to reach that shard first.
                 Err(GatherStop::Reply(TxnReply::Remembered(_)))
                     if !waits_for_locks && id.is_some_and(|(_, id)| !id.is_kept_in_row()) =>
                 {
@@ -206,9 +208,9 @@ impl Transactions {
         }
     }
 
-    /// Locks and reads the keys in `others`, which lie outside the shard that commits on the fast path. Does not create
-    /// the primary lock, whose key sorts directly after `plan.uses[index]`. Returns `None` if the keys could not be
-    /// locked, as after a conflict.
+    /// Locks and reads the keys in `others` for a fast-path commit, in which the one remaining shard evaluates and
+    /// commits the transaction in a single command. Does not create the primary lock, whose key sorts directly after
+    /// `plan.uses[index]`. Returns `None` if the keys could not be locked, as after a conflict.
     pub(super) async fn lock_secondary_keys(
         &self,
         plan: LockPlan<'_>,
@@ -220,9 +222,10 @@ impl Transactions {
         Ok(gathered.ok().map(|observed| (LockedAttempt { attempt, deadline: plan.deadline, _memory: memory }, observed)))
     }
 
-    /// Waits for the current lock holders of the transaction's keys, by queueing programs that write nothing. Waiting
-    /// by taking the locks would make the next transaction conflict and do the same, so transactions on a hot key could
-    /// never again be batched into one raft entry.
+    /// Waits until the transactions that currently lock any of the keys have finished, by sending each shard a
+    /// transaction that writes nothing and queues behind those locks. Taking the locks instead would make the next
+    /// transaction conflict and take them too, so transactions on a hot key would never return to the lock-free path
+    /// that batches them into one raft entry.
     pub(super) async fn wait_for_lock_owners(&self, LockPlan { uses, deadline, .. }: LockPlan<'_>) {
         let until = self.lock_wait_deadline(deadline);
         let wait = |part: Range<usize>| {
@@ -262,8 +265,8 @@ impl Transactions {
         locking.stops_on_stall = stops_on_stall;
         planted!(HoldOutOfOrder if waits_for_locks && owner.id.number % 2 == 1, locking.pending_ranges.make_contiguous().reverse());
         let op = |keys: Vec<(Bytes, KeyUse)>| {
-            // Check a session's sequence number in every shard that may be written, since any of them may have recorded
-            // a higher one.
+            // If the write id is a sequence number of a client session, have every shard that may be written check it,
+            // since any of them may have recorded a higher number.
             let write_id = id.and_then(|(index, id)| match id.is_kept_in_row() {
                 true => Some((uses[index].0.clone(), id)),
                 false => Program::id_key_index(&keys).map(|first| (keys[first].0.clone(), id)),
@@ -377,8 +380,9 @@ impl Transactions {
         stop.unwrap_or_else(|| Ok(Ok(all.into_iter().flatten().collect())))
     }
 
-    /// Sends `op`, and returns `None` if it stalls at the `watched` key. Any locks that the abandoned request takes
-    /// later are removed by lock resolution.
+    /// Sends `op`, and returns `None` if the request stops making progress because the shard of the `watched` key is
+    /// down or that key's lock is stuck. Any locks that the abandoned request takes later are removed by lock
+    /// resolution.
     async fn send_unless_stalled(
         &self,
         op: TxnOp,

@@ -15,12 +15,12 @@ use matrixkv_base::threshold::{Threshold, threshold};
 const COUNTERS: usize = 4096;
 /// The number of accesses after which all counters are halved.
 const HALF_LIFE_USES: usize = 1024;
-/// How many times more accesses a key in a later shard needs before that shard commits instead of the first. Without
-/// this margin, nodes with slightly different counts would commit identical transactions in different shards, and those
-/// would all conflict.
+/// By default, a transaction's first shard commits it. A later shard does so instead if one of its keys has this many
+/// times more recent accesses. Without this margin, nodes with slightly different counts would commit identical
+/// transactions in different shards, and those would all conflict.
 const HOT_KEY_FACTOR: Threshold<u32> = threshold!("hot-key-factor", 2);
-/// The number of accesses added to the count of the shard chosen so far to commit, before a later shard is compared
-/// with it. Random variation at low counts then does not make another key look hot.
+/// A head start, in accesses, for the shard that is currently chosen to commit a transaction, when a later shard
+/// competes with it. It keeps random variation at low counts from making another key look hot.
 const PREFERRED_SHARD_BIAS: u32 = 2;
 
 /// Approximate counts of recent key accesses by this node's multi-shard transactions.

@@ -46,7 +46,8 @@ use crate::{budget::Pool, error::Error, metrics::Metrics, router::Router};
 /// A node's transaction coordinator. There must be exactly one per node, because it issues the transaction ids.
 pub(crate) struct Transactions {
     router: Router,
-    /// The attempts in progress. Shared with the [`Settler`], which removes each attempt after releasing its locks.
+    /// The transaction attempts in progress. Shared with the [`Settler`], the background cleanup, which removes each
+    /// attempt after releasing its locks.
     active: Arc<Mutex<ActiveAttempts>>,
     settler: Arc<Settler>,
     overdue: Mutex<OverdueLocks>,
@@ -58,9 +59,9 @@ pub(crate) struct Transactions {
     metrics: Arc<Metrics>,
 }
 
-/// A validated program, together with the strategy chosen for committing it.
+/// A validated transaction, together with the strategy chosen for committing it.
 pub(crate) struct PreparedTxn {
-    /// The program, wrapped in the command that runs it within a single shard.
+    /// The transaction's conditions and steps, wrapped in the command that runs them within a single shard.
     op: Arc<TxnOp>,
     id: Option<WriteId>,
     strategy: CommitStrategy,
@@ -79,8 +80,8 @@ impl PreparedTxn {
 
     /// Returns a copy that may use the reserved space of a full disk. The program must be small, or help to free space.
     fn using_disk_reserve(&self) -> PreparedTxn {
-        // Force locking: a shard inspects a program's steps to see whether it needs space, but trusts the coordinator's
-        // `may_grow` flag in a lock request.
+        // Use two-phase commit. For a single command, the shard would decide from the steps that they need space, and
+        // reject them on a full disk. For a lock request, it trusts the coordinator's `may_grow` flag instead.
         PreparedTxn { op: self.op.clone(), strategy: CommitStrategy::LockAll, uses_disk_reserve: true, ..*self }
     }
 
@@ -152,7 +153,8 @@ impl Transactions {
         })
     }
 
-    /// Returns the number of attempts that this node is coordinating, settling or resolving.
+    /// Returns the number of attempts that this node is coordinating, cleaning up after, or resolving for another
+    /// coordinator.
     pub fn unfinished_count(&self) -> usize {
         lock(&self.active).count() + self.settler.queued_count() + lock(&self.overdue).resolving_count()
     }

@@ -18,8 +18,8 @@ use super::{
 };
 use crate::error::Error;
 
-/// The timeout for reading or locking the keys of a single attempt. It is short, so that the caller still has time for
-/// the other shards if one is down.
+/// The timeout for reading or locking the keys of a transaction that is attempted only once. It is short, so that if
+/// one shard is down, the caller (a Redis pipeline) still has time for its commands on other shards.
 const GATHER_TIMEOUT: Duration = Duration::from_millis(750);
 
 impl Transactions {

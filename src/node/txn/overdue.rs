@@ -17,7 +17,8 @@ use tokio::sync::Semaphore;
 /// The maximum number of transactions that a node resolves concurrently. Further reports are dropped, and the store
 /// repeats them later.
 const RESOLVING_MAX: usize = 8192;
-/// The maximum number of concurrent lock resolution requests to one [`ResolverTarget`].
+/// The maximum number of concurrent lock resolution requests to one transaction coordinator, or to one shard with
+/// primary locks.
 const REQUESTS_PER_TARGET_MAX: Threshold<usize> = threshold!("overdue-questions", 256);
 /// The age at which a lock is reported to health checks. By then, requests waiting for its key would fail.
 const LONG_LOCK_AGE: Duration = Duration::from_secs(5);
@@ -36,7 +37,7 @@ pub(super) enum ResolverTarget {
     PrimaryLock(Option<ShardId>),
 }
 
-/// The overdue locks of the shards that this node leads.
+/// The overdue locks (held so long that their coordinator may have died) in the shards that this node leads.
 #[derive(Default)]
 pub(super) struct OverdueLocks {
     /// The transactions being resolved, each with its reported keys from all shards.

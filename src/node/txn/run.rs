@@ -23,7 +23,8 @@ use super::{
 };
 use crate::error::{Cause, Error};
 
-/// The bytes allowed for a `Decide` command in addition to its per-key writes and its primary lock's key.
+/// The bytes allowed for a transaction's commit command (`Decide`) in addition to its per-key writes and its primary
+/// lock's key.
 const DECIDE_OVERHEAD_BYTES: usize = 128;
 
 /// The outcome of an attempt on the fast path, where one shard evaluates and commits the program. Only `Done` has any
@@ -120,9 +121,9 @@ impl Transactions {
         }
     }
 
-    /// Runs the fast path: locks all keys outside the index range `commit_range`, then sends one command to the shard of the
-    /// keys in `commit_range`, which evaluates and commits the program. This saves the lock request to that shard. `deadline`
-    /// applies to the commit command.
+    /// Commits a multi-shard transaction on the fast path: locks all keys outside the index range `commit_range`, then
+    /// sends one command to the shard of the keys in `commit_range`, which evaluates and commits the program. This
+    /// saves the lock request to that shard. `deadline` applies to the commit command.
     pub(super) async fn run_fast_path(
         &self,
         txn: &PreparedTxn,
@@ -182,8 +183,8 @@ impl Transactions {
                 if let Some(change) = &mut slot.change {
                     change.deduct_wait(waited);
                 }
-                // Record a session's sequence number in every written shard. A shard that missed it would still execute
-                // requests with lower numbers.
+                // If the write id is a sequence number of a client session, record it in every written shard. A shard
+                // without that record would still execute the session's delayed requests with lower numbers.
                 let is_wanted =
                     |(of, id): &(usize, WriteId)| *of == index || !id.is_kept_in_row() && slot.change.is_some();
                 let id = plan.id.filter(is_wanted);
@@ -211,8 +212,8 @@ impl Transactions {
         }
     }
 
-    /// Returns the results to store with `settlements` for retries, or `None` if there are none or they would make the
-    /// `Decide` command too large for a raft entry.
+    /// Returns the transaction's results in the form that is stored with its writes, so that a retry can return them
+    /// again. Returns `None` if there are none, or if they would make the commit command too large for a raft entry.
     fn replay_if_fits(&self, settlements: &Settlements, program: &Program, result: &ProgramResult) -> Option<Replay> {
         let replay = Replay::new(program, result)?;
         let bytes = encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + DECIDE_OVERHEAD_BYTES;
@@ -278,7 +279,7 @@ impl Transactions {
     }
 }
 
-/// Returns settlements that unlock `keys` without writing them.
+/// Returns the commit entries that unlock `keys` without writing them.
 fn unlock_only<T>(keys: &[(Bytes, T)]) -> Settlements {
     keys.iter().map(|(key, _)| (key.clone(), None)).collect()
 }

@@ -34,8 +34,8 @@ use crate::{error::Error, router::Router};
 
 /// The maximum number of shards to which a transaction sends requests concurrently.
 pub(super) const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("transaction-shards", 64);
-/// How long the secondary writes of fast-path transactions wait for the node's next request, in order to share its disk
-/// sync. If they were sent immediately, that request would have to wait for their sync.
+/// How long the writes to a committed transaction's secondary keys wait for the node's next request, in order to share
+/// its disk sync. If they were sent immediately, that request would have to wait for their sync.
 const SETTLE_BATCH_DELAY: Duration = Duration::from_millis(1);
 /// The maximum size in bytes of a command that writes and unlocks the keys of several committed transactions.
 const SETTLE_BATCH_BYTES_MAX: Threshold<u64> = threshold!("shared-command-bytes", 64 << 10);
@@ -52,8 +52,8 @@ pub(super) enum AttemptCleanup {
     /// The transaction has committed, so write and unlock these keys. The flag is set if the primary lock still has to
     /// be removed.
     Settle(Settlements, bool),
-    /// The transaction has committed on the fast path, by [`TxnOp::Commit`]. Settling these keys may be batched with
-    /// other transactions.
+    /// The transaction was committed by a single [`TxnOp::Commit`] (the fast path), so write and unlock these secondary
+    /// keys. That may be batched with other transactions.
     SettleBatched(Settlements),
     /// The transaction has committed, its primary lock still exists, and the client is waiting for these writes. The
     /// sender is dropped when they have finished.
@@ -69,7 +69,7 @@ pub(super) struct Settler {
     router: Router,
     active: Arc<Mutex<ActiveAttempts>>,
     cleanup_sender: Mutex<Option<mpsc::WeakUnboundedSender<(LockOwner, AttemptCleanup)>>>,
-    /// The committed fast-path transactions whose secondary keys wait to be written in a batch, each with its first
+    /// The committed transactions whose secondary keys wait to be written and unlocked in a batch, each with its first
     /// such key.
     pending_settlements: Mutex<Vec<(Bytes, (LockOwner, Settlements))>>,
     /// The primary locks waiting to be removed, whose transactions have written and unlocked all other keys.
@@ -145,7 +145,7 @@ impl Settler {
     }
 
     /// Waits briefly for the node's next request, in order to share its disk sync. Then writes and unlocks the
-    /// secondary keys of the queued fast-path transactions, in batches per shard.
+    /// secondary keys of the queued committed transactions, in batches per shard.
     async fn settle_pending(self: Arc<Self>) {
         self.router.piggyback().wait(self.router.env(), SETTLE_BATCH_DELAY).await;
         buggify!(Transactions, "txn-secondaries-late");
@@ -177,7 +177,7 @@ impl Settler {
         }
     }
 
-    /// Applies the settlements and unlocks their keys, in all shards involved.
+    /// Applies a transaction's writes, if any, and unlocks its keys, in all shards involved.
     async fn settle(&self, id: TxnId, settlements: Settlements) -> Result<(), Error> {
         self.release(&settlements, |settlements| TxnOp::Settle(id, settlements)).await
     }
@@ -212,7 +212,7 @@ impl Settler {
             .collect()
     }
 
-    /// Settles the keys of a committed transaction, and then removes its primary lock if it has one.
+    /// Writes and unlocks the keys of a committed transaction, and then removes its primary lock if it has one.
     async fn finish(&self, owner: &LockOwner, settlements: Settlements, has_primary: bool) -> Result<(), Error> {
         let primaries = Vec::from_iter(has_primary.then(|| (owner.primary.clone(), owner.id)));
         self.remove_primaries_after(self.settle(owner.id, settlements), primaries).await

@@ -14,7 +14,8 @@ use matrixkv_env::within;
 
 use crate::{error::Error, router::Router};
 
-/// The interval at which a pending lock request is checked for a stall.
+/// The interval at which a pending lock request checks whether it is blocked by a shard that is down or by a stuck
+/// lock.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a shard may fail to respond before it is considered down.
 pub(super) const SHARD_TIMEOUT: Duration = Duration::from_millis(500);

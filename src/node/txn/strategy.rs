@@ -7,13 +7,15 @@ use matrixkv_base::{
     wire::{KeyUse, Program},
 };
 
-/// The maximum size in bytes of a fast-path commit command, counting the program and the values read from other shards.
+/// The maximum size in bytes of a command with which one shard evaluates and commits a multi-shard transaction (the
+/// fast path), counting the transaction itself and the values read from other shards.
 const FAST_PATH_BYTES_MAX: Threshold<u64> = threshold!("optimistic-commit-bytes", 64 << 10);
 
-/// The maximum size in bytes of a fast-path commit command for a program that is attempted only once.
+/// The maximum size in bytes of the single command that commits a multi-shard transaction, if that transaction is
+/// attempted only once.
 const SINGLE_ATTEMPT_BYTES_MAX: u64 = 1 << 20;
 
-/// The overhead in bytes assumed for each key in a fast-path commit command, excluding the key and its values.
+/// The overhead in bytes assumed for each key in a transaction's commit command, excluding the key and its values.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// The protocol by which a transaction commits.
@@ -31,15 +33,16 @@ pub(super) enum CommitStrategy {
     LockAll,
 }
 
-/// Selects the size limit up to which a program may use [`CommitStrategy::FastPath`].
+/// Selects the size limit up to which one shard may evaluate and commit a multi-shard transaction in a single command
+/// ([`CommitStrategy::FastPath`]).
 #[derive(Clone, Copy)]
 pub(crate) enum CommitSizeLimit {
     /// A small limit, since the program is sent again after each conflict.
     Small,
     /// A higher limit, for a program that is [attempted only once](super::once).
     SingleAttempt,
-    /// Nearly a whole raft entry, for a writer whose keys nobody else locks. The first shard always commits the
-    /// program.
+    /// Nearly a whole raft entry, for a writer whose keys nobody else locks, such as the etcd layer. The transaction's
+    /// first shard always commits it, regardless of hot keys.
     Large,
 }
 
@@ -58,10 +61,11 @@ pub(super) struct StrategyInputs<F> {
     pub has_id: bool,
     /// Whether the first and the last key are in the same shard.
     pub is_one_shard: bool,
-    /// Returns the index range of the keys in the shard that should commit on the fast path, if there is one. Evaluated
-    /// lazily, since it looks up the route of each key.
+    /// Returns the index range of the keys in the shard that should evaluate and commit the transaction in a single
+    /// command, if there is one. Evaluated lazily, since it looks up the route of each key.
     pub committing_shard: F,
-    /// The size limit for the fast path, in bytes. See [`CommitSizeLimit`].
+    /// The size limit in bytes for committing the transaction with a single command in one of its shards. See
+    /// [`CommitSizeLimit`].
     pub commit_bytes_max: u64,
 }
 
@@ -78,8 +82,8 @@ impl CommitStrategy {
         if inputs.is_one_shard {
             return CommitStrategy::OneShard;
         }
-        // A program with a write id uses two-phase commit, because every request of that protocol can safely be
-        // retried, as the id promises.
+        // A transaction with a write id (an idempotency key) uses two-phase commit. The id promises that retries are
+        // safe, and only in that protocol can every request be retried.
         if inputs.has_id || program.may_copy() || !fits_fast_path(program, uses, 0, inputs.commit_bytes_max) {
             return CommitStrategy::LockAll;
         }

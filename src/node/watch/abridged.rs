@@ -16,16 +16,18 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::revisions::{LOST_REVISION, UNWATCHED_REVISION};
 
-/// Maximum length of an event's `id`. nginx and Apache accept 8 KB per line, which must also hold the path and other
-/// parameters.
+/// Maximum length of a watch event's `id` field, which clients send back in a URL or a header to resume. nginx and
+/// Apache accept 8 KB per line, which must also hold the path and other parameters.
 pub(super) const ID_BYTES_MAX: usize = 7 << 10;
 /// Maximum total size of the boundary keys that are stored verbatim in [`AbridgedToken::keys`].
 const KEYS_BYTES_MAX: usize = 2 << 10;
-/// The format byte that begins an abridged token.
+/// The format byte that begins an abridged (compressed) resume token of a watch.
 const FORMAT: u8 = 2;
-/// Sentinel revision in an abridged token for keys that the watch's initial list has not reached yet.
+/// Sentinel revision in a compressed resume token, for keys that the watch has not reached yet while listing the
+/// existing keys.
 const UNLISTED_REVISION: u64 = LOST_REVISION - 1;
-/// Sentinel revision for a group of spans whose revisions are summarized by the next entry of `digests`.
+/// Sentinel revision in a compressed resume token, for a group of key ranges whose revisions are not stored
+/// individually but hashed into the next entry of `digests`.
 const DIGESTED_REVISION: u64 = LOST_REVISION - 2;
 
 /// The revision that a watcher has reached for each key range, or `None` for keys that still have to be listed.
@@ -36,7 +38,8 @@ type Fingerprint = [u8; 4];
 /// A predicate that returns whether a shard begins at a key.
 pub(super) type ShardBoundaryFn = dyn Fn(&[u8]) -> bool + Send + Sync;
 
-/// A resume token in compressed form. Its range is divided into groups of one or more spans.
+/// A watch's resume token in compressed form. The token's spans (key ranges with a revision) are combined into groups
+/// of one or more adjacent spans.
 #[derive(Serialize, Deserialize)]
 pub struct AbridgedToken {
     cluster: u64,
@@ -48,19 +51,19 @@ pub struct AbridgedToken {
     end_rest: Vec<u8>,
     /// Digest of the ranges that the user was not allowed to read.
     unwatched: u64,
-    /// Fingerprints of the boundary keys between the groups.
+    /// Short hashes of the keys that separate the token's groups of key ranges.
     boundaries: Vec<Fingerprint>,
-    /// Full keys of the boundaries at which no shard begins, such as the end of a list page. The cluster could not
-    /// recover these from a fingerprint.
+    /// The full boundary keys at which no shard begins, such as the end of a page of listed keys. Other boundaries are
+    /// recovered by matching their hashes against the shards' start keys, which would not work for these.
     keys: Vec<Vec<u8>>,
-    /// The revision of each group, as a delta from the previous group.
+    /// The revision of each group of key ranges, as a delta from the previous group.
     revisions: Vec<i64>,
-    /// A hash of the spans and revisions of each group that has more than one span.
+    /// For each group that combines several key ranges, a hash of those ranges and their revisions.
     digests: Vec<[u8; 8]>,
 }
 
-/// Encodes `token`, and abridges it if it is longer than [`ID_BYTES_MAX`]. Returns the full token if its range alone
-/// exceeds the limit.
+/// Encodes a watch's resume `token`, in compressed form if it would be longer than [`ID_BYTES_MAX`]. Returns the full
+/// token if its start and end keys alone exceed the limit.
 pub(super) fn encode_bounded(token: &Token, is_boundary: &ShardBoundaryFn) -> String {
     let whole = token.encode();
     if whole.len() <= ID_BYTES_MAX {
@@ -119,7 +122,8 @@ impl AbridgedToken {
         abridged
     }
 
-    /// Decodes a full or an abridged token. An abridged one has no spans until [`Self::expand`] reconstructs them.
+    /// Decodes a full or a compressed resume token. A compressed one has no per-range revisions until [`Self::expand`]
+    /// reconstructs them.
     pub fn decode(text: &str) -> Result<(Token, Option<Box<AbridgedToken>>), BadToken> {
         match Token::decode(text) {
             Err(BadToken::NewerFormat) if text.len() <= ID_BYTES_MAX => {}
@@ -139,8 +143,8 @@ impl AbridgedToken {
         ))
     }
 
-    /// Reconstructs the spans of `token`. `current` holds the current revision of each shard, for the keys that the user
-    /// may read.
+    /// Reconstructs the revision of each key range in `token`. `current` holds the current revision of each shard, for
+    /// the keys that the user may read.
     pub(super) fn expand(&self, token: &Token, current: &[Span]) -> Spans {
         let mut current_spans = Spans::default();
         current_spans.set(&token.start, &token.end, Some(UNWATCHED_REVISION));
@@ -172,8 +176,8 @@ impl AbridgedToken {
         spans
     }
 
-    /// Resolves the fingerprints to keys: returns the start of each group, followed by the end of the last one. A
-    /// boundary that a merge has removed is `None`.
+    /// Resolves the hashed boundaries to keys: returns the start of each group of key ranges, followed by the end of
+    /// the last one. A boundary that a shard merge has removed is `None`.
     fn find_boundaries<'a>(&'a self, token: &'a Token, current: &'a [Span]) -> Vec<Option<&'a [u8]>> {
         let known = current.iter().flat_map(|span| [&span.range.start, &span.range.end]).chain(&self.keys);
         let is_inside = |key: &&Vec<u8>| **key > token.start && (token.end.is_empty() || **key < token.end);

@@ -17,21 +17,23 @@ use crate::{
 /// Estimated memory in bytes of one span (a key range with its revision) of a resume token, excluding its boundary
 /// keys.
 const SPAN_BYTES: usize = 80;
-/// Number of copies of each resume token span that a watcher holds in memory.
+/// Number of copies of its resume token's spans (key ranges with a revision) that a watcher holds in memory.
 const SPAN_COPIES: usize = 3;
-/// Bytes of resume token spans that each watcher may use without being charged. `limits.watchers-max` already bounds
-/// this memory.
+/// Bytes of memory that each watcher may use for its resume token without being charged. `limits.watchers-max` already
+/// bounds this memory.
 const UNCHARGED_SPAN_BYTES: usize = 2 << 10;
 
 /// Approximate factor by which a page of rows grows when it is encoded as events.
 const PAGE_EXPANSION_FACTOR: usize = 4;
-/// Number of copies of a value that exist while its page is fetched: the one that the store read, and its encoded text.
+/// Number of copies of a value that exist while a watcher fetches a page with it: the one that the store read, and its
+/// encoded text.
 const VALUE_COPIES_PER_FETCH: usize = 2;
 
 /// The permit and memory pools that all watchers of a node share.
 pub(super) struct WatchPools {
     watchers: Pool,
-    /// Bytes of the spans in resume tokens, which matter for watchers that cover many shards.
+    /// Bytes of the watchers' resume tokens, which hold a revision per key range and so are large if a watch covers
+    /// many shards.
     spans: Pool,
     /// One permit for each page that a watcher has fetched directly and not yet written to its connection.
     pub pages: Pool,
@@ -94,8 +96,8 @@ impl WatcherPermit {
         Ok(permit)
     }
 
-    /// Resizes the watcher's memory reservation to hold `spans` spans. Their boundary keys are assumed to be about as
-    /// long as those of `range`.
+    /// Resizes the watcher's memory reservation for a resume token with `spans` key ranges. Their boundary keys are
+    /// assumed to be about as long as those of `range`.
     pub fn reserve_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
         let bytes = SPAN_COPIES * spans * (SPAN_BYTES + range.start.len() + range.end.len());
         let reason = "overloaded: the node has no memory for the positions of more watchers (limits.memory-max)";

@@ -51,9 +51,10 @@ impl Watches {
         let (subscription, current, feed_positions) = self.feeds.subscribe(ranges).await?;
         permit.reserve_spans(&whole, token.spans.boundaries().max(feed_positions.len()))?;
         buggify!(Watches, "watch-start-late");
-        // Check that the token's issuer, a node incarnation, is still known before this node makes itself the issuer.
-        // The client may disconnect after the first event and resume from its `id`, which would then be trusted
-        // unchecked.
+        // A resume token records the node incarnation that issued it. If no node knows that incarnation, the cluster
+        // was restored from earlier copies, and the token's revisions are invalid. Check that before `set_issuer`
+        // below: once the first event names this node as the issuer, a client that resumes from it would be trusted
+        // without a check.
         if let Some(issuer) = issuer
             && !self.find_issuer(issuer).await
         {
@@ -69,7 +70,8 @@ impl Watches {
         cursor.send_with_token(&Event::Position, true);
         if is_resumed {
             if cursor.token.has_initial_list {
-                // Keys that are listed again need no revision to resume from, so one event can cover many shards.
+                // A watch that began by listing its keys lists the lost ranges again, and needs no revision for them.
+                // So one `read-again` event can cover many shards.
                 cursor.send_read_again(&whole, 0, |position| position == LOST_REVISION);
             }
             // A recovery from quorum loss may have rolled back writes that the watcher has already seen.
@@ -82,8 +84,8 @@ impl Watches {
         Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, permit, token_format))
     }
 
-    /// Marks the cursor's resume tokens as issued by this incarnation of the node, and enables shortening them if `token_format`
-    /// requires it. Returns whether the token changed.
+    /// Marks the cursor's resume tokens as issued by this incarnation of the node, and enables their compression if
+    /// `token_format` requires it. Returns whether the token changed.
     pub(super) fn set_issuer(&self, cursor: &mut WatchCursor, token_format: TokenFormat) -> bool {
         let cluster = self.cluster_with_issuer();
         if token_format == TokenFormat::Bounded && cursor.is_boundary.is_none() {

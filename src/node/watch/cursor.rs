@@ -26,21 +26,23 @@ use super::{
 
 /// Events up to this size are copied into a watcher's output. Larger ones are shared with other watchers by reference.
 const COPIED_BYTES_MAX: Threshold<usize> = threshold!("copied-event-bytes", 2 << 10);
-/// Maximum number of changed ranges in a `step` (a token delta). Beyond that, the next event carries the full token.
+/// Maximum number of changed key ranges that an event reports as a delta of the resume token (its `step` field). Beyond
+/// that, the event carries the full token.
 const STEP_RANGES_MAX: Threshold<usize> = threshold!("token-step-ranges", 256);
 
 /// One watcher's resume token, and the encoded events that have not been written yet.
 pub(super) struct WatchCursor {
     pub token: Token,
-    /// Positions that the watcher must catch up to before it takes the next entry from its queue. The next target is
-    /// last.
+    /// The revision for each key range at which the watcher's queue of live changes begins. The watcher must fetch all
+    /// earlier changes from the stores before it reads that queue. The next range to catch up is last.
     catch_up_targets: Vec<Span>,
     /// Ranges in which the token has changed since the last event. `None` if the next event must carry the full token.
     changed_ranges: Option<Vec<KeyRange>>,
-    /// Recognizes shard boundaries, in order to abridge the token. Set if the client may see only the `id` field, and
-    /// may send it back in a URL or a header.
+    /// Recognizes shard boundaries, which allows a long resume token to be compressed. Set for clients that may see
+    /// only an event's `id` field, and may send it back in a URL or a header.
     pub is_boundary: Option<Box<ShardBoundaryFn>>,
-    /// Whether the token at the previous event was short enough to be sent in full with every event.
+    /// Whether the resume token was, at the previous event, short enough to be sent in full with every event instead of
+    /// as deltas.
     token_was_short: bool,
     pub output: EventBuffer,
 }
@@ -110,7 +112,8 @@ impl AsRef<[u8]> for LargeValueBytes {
 }
 
 impl WatchCursor {
-    /// Creates a cursor at `token`, for a watcher whose queue receives all changes after `catch_up_targets`.
+    /// Creates a cursor at the resume `token`. `catch_up_targets` holds, for each key range, the revision after which
+    /// the watcher's queue receives all changes.
     pub fn new(token: Token, mut catch_up_targets: Vec<Span>) -> WatchCursor {
         catch_up_targets.reverse();
         WatchCursor {
@@ -123,8 +126,8 @@ impl WatchCursor {
         }
     }
 
-    /// Returns whether the watcher must still fetch changes from the stores that are older than its queue. Drops the
-    /// targets that it has reached.
+    /// Returns whether the watcher must still fetch changes from the stores that precede the first change in its queue.
+    /// Forgets the ranges in which it has caught up.
     pub fn needs_catch_up(&mut self) -> bool {
         let spans = &self.token.spans;
         let is_reached = |Span { range, revision }: &mut Span| {
@@ -148,8 +151,8 @@ impl WatchCursor {
         })
     }
 
-    /// Returns the gaps in `range` between revision `from` and the positions at which the watcher's queue begins, for
-    /// use when those changes are lost.
+    /// Returns the revision intervals that the watcher misses in `range` if no store has the changes after revision
+    /// `from` any more. Each interval ends where the watcher's queue of live changes begins.
     pub fn gaps(&self, range: &KeyRange, from: u64) -> impl Iterator<Item = Gap> {
         let targets = self.catch_up_targets.iter().rev().filter(move |target| target.revision > from);
         targets.filter_map(move |Span { range: keys, revision }| {
@@ -157,7 +160,7 @@ impl WatchCursor {
         })
     }
 
-    /// Returns the first range that still has to be listed.
+    /// Returns the first key range whose existing keys the watch still has to list.
     pub fn next_unlisted_range(&self) -> Option<KeyRange> {
         let Token { start, end, is_listing: true, spans, .. } = &self.token else { return None };
         let (start, end, _) = spans.within(start, end).find(|(.., position)| position.is_none())?;
@@ -185,7 +188,7 @@ impl WatchCursor {
         }
     }
 
-    /// Sends the `listed` event if a list is in progress and no keys remain to be listed.
+    /// Sends the `listed` event if the watch was listing its existing keys and has finished.
     pub fn finish_list_if_complete(&mut self) {
         if self.token.is_listing && self.next_unlisted_range().is_none() {
             self.token.is_listing = false;
@@ -234,8 +237,8 @@ impl WatchCursor {
         Bytes::copy_from_slice(if end == RESERVED { &self.token.end } else { end })
     }
 
-    /// Advances the token past `event`. `end` is set if more events of the same revision follow, and then only the keys
-    /// before it advance.
+    /// Advances the resume token past `event`. `end` is set if more events of the same revision follow, and then only
+    /// the keys before `end` advance.
     fn advance_past(&mut self, event: &EncodedEvent, end: Option<&Vec<u8>>) {
         match end {
             None => self.advance(&event.response_range, event.revision),
@@ -251,13 +254,13 @@ impl WatchCursor {
         }
         self.advance(range, *from);
         self.send_read_again(range, *to, |position| position == *from && position < *to);
-        // Keys whose position lies inside the gap may still catch up: a replica may have the changes after that
-        // position.
+        // For keys whose revision lies inside the skipped interval, try to catch up instead of sending `read-again`: a
+        // replica may still have the changes after that revision.
         self.catch_up_targets.push(Span { range: range.clone(), revision: *to });
     }
 
-    /// Sends `read-again` for the keys in `range` whose position satisfies `is_lost`. Those keys then skip to
-    /// `revision`, or are listed again if the watch began with a list.
+    /// Sends a `read-again` event for the keys in `range` whose revision in the resume token satisfies `is_lost`. Those
+    /// keys then skip to `revision`, or are listed again if the watch began by listing its keys.
     pub fn send_read_again(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
         for lost in merge_adjacent(self.watched_ranges_where(range, |position| position.is_some_and(&is_lost))) {
             planted!(SkipForgotten, {
@@ -284,7 +287,7 @@ impl WatchCursor {
         }
     }
 
-    /// Returns the parts of `range` that lie within the watch and whose position satisfies `fits`.
+    /// Returns the parts of `range` that lie within the watch and whose revision in the resume token satisfies `fits`.
     fn watched_ranges_where(&self, range: &KeyRange, fits: impl Fn(Option<u64>) -> bool) -> Vec<KeyRange> {
         let watched = KeyRange { start: self.token.start.clone(), end: self.token.end.clone() };
         watched.intersection(range).map(|shared| matching_ranges(&self.token.spans, &shared, fits)).unwrap_or_default()
@@ -310,12 +313,14 @@ impl WatchCursor {
         self.end_event();
     }
 
-    /// Terminates the current event with its position: the full token in `id`, or a delta in `step`.
+    /// Terminates the current event with the resume token: in full in the `id` field, or as a delta in the `step`
+    /// field.
     fn end_event(&mut self) {
         let is_short = self.token.is_short();
         let was_short = mem::replace(&mut self.token_was_short, is_short);
-        // When the token becomes long during a list, send one more `id` before switching to steps. That `id` marks the
-        // unlisted keys as lost, see `put_id`.
+        // If the resume token becomes long while keys are being listed, send one more full `id` before switching to
+        // deltas. `put_id` marks the keys that are not listed yet as lost in that `id`, because later rows will not
+        // update it.
         let needs_id = is_short || was_short && self.token.is_listing && self.is_boundary.is_some();
         match self.changed_ranges.replace(Vec::new()).filter(|_| !needs_id) {
             None => self.put_id(is_short),
@@ -337,8 +342,9 @@ impl WatchCursor {
         };
         let mut token = self.token.clone();
         if is_long_list {
-            // The following rows carry no `id`. Mark their keys as lost, so that a client that resumes from here
-            // discards them: the repeated list would not mention rows that were deleted in the meantime.
+            // The rows that are listed next carry no `id`, so a client may resume from this one after it has received
+            // them. Mark their keys as lost, so that the client discards those rows: listing them again would not
+            // reveal which were deleted in the meantime.
             for unlisted in self.watched_ranges_where(&KeyRange::all(), |position| position.is_none()) {
                 token.spans.set(&unlisted.start, &unlisted.end, Some(LOST_REVISION));
             }

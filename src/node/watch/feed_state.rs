@@ -20,24 +20,25 @@ use super::queue::{EncodedEvent, EventMemory, Gap, QueueEntry, WatcherQueue, aff
 /// that poll requests stay small.
 const SHARD_SPANS_MAX: Threshold<usize> = threshold!("shard-spans", 8);
 
-/// The feed task that is currently responsible for fetching the changes to a key range.
+/// The task of the node's change feed that is currently responsible for fetching the changes to a key range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum AssignedTask {
     #[default]
     None,
     /// The poll with this id. A later poll of the same shard takes over its keys.
     Poll(u64),
-    /// A search for the shard's leader, or for a replica that has a longer history.
+    /// A search for the shard's leader, or for a replica that still has changes that the leader has compacted.
     Search,
 }
 
-/// Tracks the feed's position in each watched range, and dispatches changes to the watchers' queues.
+/// The state of the node's change feed: tracks the revision reached in each watched range, and dispatches changes to
+/// the watchers' queues.
 pub(super) struct FeedState {
     watchers: RangeIndex<Arc<WatcherQueue>>,
     /// For each key, the revision up to which its changes have been queued. `None` if the feed does not follow the key.
     positions: RangeMap<Option<u64>>,
     assignments: RangeMap<AssignedTask>,
-    /// Ranges that are waiting for their next poll.
+    /// Watched key ranges that are waiting for their next poll for changes.
     pub due_ranges: Vec<KeyRange>,
     /// Sequence number of the store response that is being dispatched. See [`WatcherQueue::push`].
     response_seq: u64,
@@ -73,27 +74,27 @@ impl FeedState {
         ranges.iter().for_each(|range| self.watchers.remove(range, number));
     }
 
-    /// Returns the feed's positions within `range`.
+    /// Returns the revision that the change feed has reached for each part of `range` that it follows.
     pub fn spans<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = Span> {
         let spans = self.positions.within(&range.start, &range.end);
         spans.filter_map(|(start, end, revision)| Some(Span { revision: revision?, range: range_of(start, end) }))
     }
 
-    /// Queues the feed's current position in `ranges`, so that a watcher's token advances even if none of its keys
-    /// changed.
+    /// Queues the revisions that the change feed has reached in `ranges`, so that a watcher's resume token advances
+    /// even if none of its keys changed.
     pub fn queue_position(&self, ranges: &[KeyRange], queue: &WatcherQueue) {
         queue
             .push(QueueEntry::Progress(ranges.iter().flat_map(|range| self.spans(range)).collect()), self.response_seq);
     }
 
-    /// Returns whether `shard` has so many separately watched spans that the next subscription should follow the whole
-    /// shard.
+    /// Returns whether `shard` has so many separately watched key ranges that the next subscription should follow the
+    /// whole shard.
     pub fn has_many_spans(&self, shard: &KeyRange) -> bool {
         self.positions.within(&shard.start, &shard.end).nth(2 * SHARD_SPANS_MAX.get() - 1).is_some()
     }
 
-    /// Returns the spans for the next poll of `shard`, and stops following keys that no longer have a watcher. Polling
-    /// all spans together lets their revisions converge, so that adjacent spans merge.
+    /// Returns the key ranges and revisions for the next poll of `shard`, and stops following keys that no longer have
+    /// a watcher. Polling all ranges together lets their revisions converge, so that adjacent ranges merge.
     pub fn spans_to_poll(&mut self, shard: &KeyRange) -> Vec<Span> {
         let wanted = self.watchers.overlapping(shard).take(SHARD_SPANS_MAX.get()).map(|topic| topic.range.clone());
         let wanted: Vec<_> = wanted.collect();
@@ -114,7 +115,8 @@ impl FeedState {
         free.iter().flat_map(|range| self.spans(range)).collect()
     }
 
-    /// Returns whether every key that has a position is due for a poll or assigned to a task.
+    /// Returns whether every key that the change feed follows is either waiting for a poll or assigned to a task in
+    /// flight.
     pub fn is_fully_scheduled(&self) -> bool {
         let idle = matching_ranges(&self.assignments, &KeyRange::all(), |task| task == AssignedTask::None);
         idle.iter()
@@ -164,8 +166,8 @@ impl FeedState {
         }
     }
 
-    /// Moves the keys in `current` that are still at revision `from` to the current revision, and queues a gap in place of
-    /// their changes.
+    /// Skips changes that are lost. The keys in `current` that are still at revision `from` move to its revision, and
+    /// their watchers are told about the gap.
     pub fn skip_to_current(&mut self, from: u64, current: &Span) {
         self.begin_dispatch();
         for range in matching_ranges(&self.positions, &current.range, |position| position == Some(from)) {

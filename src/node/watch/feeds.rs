@@ -31,11 +31,11 @@ use super::{
 };
 use crate::{error::Error, router::Router};
 
-/// How long a store holds a poll open if it has no changes. An unresponsive store is detected after about twice this
-/// time.
+/// How long a store holds a watch's long poll open if there are no changes. An unresponsive store is detected after
+/// about twice this time.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
-/// Once this many partly filled polls are in flight, idle ranges are batched for one [`POLL_BATCH_INTERVAL`] before
-/// they are polled again.
+/// Once this many polls for changes are in flight that carry fewer key ranges than a poll could, idle ranges are
+/// collected for one [`POLL_BATCH_INTERVAL`] and polled together.
 const PARTIAL_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
 /// How long idle ranges are collected into one batch of polls when many polls are in flight.
 const POLL_BATCH_INTERVAL: Duration = Duration::from_millis(20);
@@ -61,7 +61,7 @@ pub(crate) struct ChangeFeed {
     next_id: AtomicU64,
 }
 
-/// A watcher's registration with the feed. Dropping it unsubscribes.
+/// A watcher's registration with the node's change feed. Dropping it unsubscribes.
 pub(crate) struct Subscription {
     feeds: Arc<ChangeFeed>,
     id: u64,
@@ -70,7 +70,8 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// Queues the feed's current position, after all changes up to that position.
+    /// Adds the revisions that the change feed has reached to the watcher's queue, behind all changes up to those
+    /// revisions.
     pub fn request_position(&self) {
         lock(&self.feeds.state).queue_position(&self.ranges, &self.queue);
     }
@@ -101,8 +102,9 @@ impl ChangeFeed {
         feeds
     }
 
-    /// Registers a watcher of `ranges`. Returns the subscription, the stores' current positions (which may extend
-    /// beyond `ranges`), and the feed's positions, after which the queue receives every change.
+    /// Registers a watcher of `ranges`. Returns the subscription, the shards' current revisions (whose key ranges may
+    /// extend beyond `ranges`), and the revisions that the change feed has reached, after which the watcher's queue
+    /// receives every change.
     pub async fn subscribe(
         self: &Arc<Self>,
         ranges: Vec<KeyRange>,
@@ -175,13 +177,15 @@ impl ChangeFeed {
     }
 }
 
-/// The result of a finished poll or search.
+/// The result of a finished task of the change feed: a poll for changes, or a search for a leader or for compacted
+/// changes.
 enum FeedTaskResult {
     Poll { id: u64, store: StoreId, spans: Vec<Span>, response: Option<Vec<SpanUpdate>> },
     Search(KeyRange),
 }
 
-/// The feed's background task, which runs the polls and searches. It exits when no keys are watched.
+/// The change feed's background task, which polls the stores for changes and searches for shard leaders. It exits when
+/// no keys are watched.
 struct FeedWorker {
     feeds: Arc<ChangeFeed>,
     in_flight: FuturesUnordered<BoxFuture<'static, FeedTaskResult>>,
@@ -266,7 +270,8 @@ impl FeedWorker {
         self.in_flight.push(poll.boxed());
     }
 
-    /// Handles the result of a poll or a search. Returns the ranges that must be polled again immediately.
+    /// Handles the result of a poll for changes, or of a search for a leader or for compacted changes. Returns the
+    /// ranges that must be polled again immediately.
     fn handle_result(&mut self, state: &mut FeedState, done: FeedTaskResult) -> Vec<KeyRange> {
         let (number, store, spans, response) = match done {
             FeedTaskResult::Poll { id, store, spans, response } => (id, store, spans, response),

@@ -24,18 +24,20 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Watches;
 
-/// The bits of a token's `cluster` field that hold the cluster id. The remaining bits hold the issuer. The two share a
-/// field because released clients decode and re-encode tokens, so a new field would break them.
+/// The bits of a resume token's `cluster` field that hold the cluster id. The remaining bits identify the node
+/// incarnation that issued the token. The two share a field because released clients decode and re-encode tokens, so a
+/// new field would break them.
 const CLUSTER_BITS: u64 = (1 << 24) - 1;
 /// Flag bit that is set in every [`TokenIssuer`] and in no cluster id, to tell the two apart.
 const HAS_ISSUER: u64 = 1 << 63;
-/// Maximum number of other nodes' incarnations that a node remembers as token issuers.
+/// Maximum number of other nodes' incarnations that a node remembers in order to validate the resume tokens that they
+/// issued.
 const PEER_ISSUERS_MAX: usize = 4096;
 /// Maximum number of attempts to ask an unresponsive store whether it knows the node incarnation that issued a resume
 /// token.
 const LOOKUP_ATTEMPTS: usize = 2;
-/// Timeout of one attempt to look up a resume token's issuer on another store, and the minimum interval between
-/// attempts.
+/// Timeout for asking another store whether it knows the node incarnation that issued a resume token. Also the minimum
+/// interval between two attempts.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Identifies the node incarnation that issued a resume token: a hash of the node and its incarnation number.

@@ -72,8 +72,8 @@ pub enum WatchStart {
     Now(KeyRange),
     /// Lists the existing keys in this range, and streams their changes.
     List(KeyRange),
-    /// Resumes an earlier watch from its token. If the token was abridged, its spans must first be expanded from the
-    /// second field.
+    /// Resumes an earlier watch from its token. If the token was compressed, its per-range revisions must first be
+    /// reconstructed from the second field.
     Resume(Token, Option<Box<AbridgedToken>>),
 }
 
@@ -89,9 +89,10 @@ impl WatchStart {
 /// The format of the resume token in the `id` field of events.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum TokenFormat {
-    /// The full token, however long. Released clients decode it in order to apply `step` deltas to it.
+    /// The full token, however long. Clients of earlier releases need it, because they decode the token to apply the
+    /// deltas in later events.
     Full,
-    /// A token that is abridged if necessary, so that it fits into a URL or a header.
+    /// A token that is compressed if necessary, so that it fits into a URL or a header.
     Bounded,
 }
 

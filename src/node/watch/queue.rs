@@ -176,11 +176,11 @@ pub(crate) struct Gap {
 #[derive(Clone)]
 pub(crate) enum QueueEntry {
     Change(Arc<EncodedEvent>),
-    /// A row of the watcher's initial list.
+    /// An existing key and its value, sent while a watch lists its keys at the start.
     Row(Arc<EncodedEvent>),
-    /// Marks the end of a list page: all its rows have been delivered.
+    /// Marks the end of a page of listed keys: all its rows have been delivered.
     PageEnd(Arc<Span>),
-    /// Marks progress: all changes up to these positions have been delivered.
+    /// Marks progress: all changes to these key ranges up to their revisions have been delivered.
     Progress(Arc<[Span]>),
     Gap(Arc<Gap>),
 }

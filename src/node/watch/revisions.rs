@@ -1,8 +1,8 @@
 //! Sentinel revisions in a watch's resume token.
 
-/// Marks keys that the user could not read when the watch began. No change has a higher revision, so they produce no
-/// events.
+/// Sentinel revision in a resume token for keys that the user could not read when the watch began. No change has a
+/// higher revision, so they produce no events.
 pub(super) const UNWATCHED_REVISION: u64 = u64::MAX;
-/// Marks keys whose position is unknown. No shard ever reaches this revision, so a watcher that resumes from it
-/// receives `read-again`.
+/// Sentinel revision in a resume token for keys whose last delivered revision is unknown. No shard ever reaches this
+/// revision, so a watcher that resumes from it receives `read-again`.
 pub(super) const LOST_REVISION: u64 = UNWATCHED_REVISION - 1;

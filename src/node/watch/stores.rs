@@ -37,8 +37,8 @@ impl WatchStoreClient {
         WatchStoreClient { router }
     }
 
-    /// Returns the current positions in `range`, in key order. They cover every write that was acknowledged before the
-    /// call. As a side effect, this discovers the leaders and wakes up shards that have none.
+    /// Returns the current revision of each shard in `range`, in key order. They cover every write that was
+    /// acknowledged before the call. As a side effect, this discovers the leaders and wakes up shards that have none.
     pub async fn current_positions(&self, range: &KeyRange) -> Result<Vec<Span>, Error> {
         let pieces = self.router.routes().split_at_boundaries(range);
         stream::iter(pieces)
@@ -95,9 +95,9 @@ impl WatchStoreClient {
         }
     }
 
-    /// Polls all replicas for changes that one of them has dropped from its history. Returns the first response that
-    /// advances any part of `span`. If none does, returns the parts that a replica reported as dropped, whose changes
-    /// are lost.
+    /// Polls all replicas of a shard for changes that one of them has compacted. Returns the first response that has
+    /// progress for any part of `span`. If none has, returns the parts that a replica reported as compacted, whose
+    /// changes are lost.
     pub async fn poll_all_replicas(&self, span: &Span) -> Vec<SpanUpdate> {
         let route = self.router.routes().find_before(&span.range.start).cloned();
         let peers = route.map(|route| route.shard.peers).unwrap_or_default();

@@ -55,13 +55,13 @@ pub struct Watcher {
     token_format: TokenFormat,
     /// Entries that the watcher fetched directly from the stores. They are sent before the entries in its queue.
     fetched: VecDeque<QueueEntry>,
-    /// The page permit that accounts for the memory of `fetched`.
+    /// The permit that accounts for the memory of the page of entries in `fetched`.
     page_permit: Option<Reservation>,
     /// Bytes for large values that could not be reserved for the last page, or zero. That page was dropped, and is
     /// fetched again once this much memory is available.
     bytes_to_reserve: usize,
-    /// Number of queued entries to send before the next page of the list, so that neither changes nor the list starve
-    /// the other.
+    /// Number of queued changes to send before the next page of existing keys is listed, so that neither the changes
+    /// nor the listing starve the other.
     entries_before_next_page: usize,
     /// When the next `position` event is due.
     next_position_at: Instant,
@@ -164,8 +164,8 @@ impl Watcher {
         }
     }
 
-    /// Advances the token to the feed's position before the final event. The more recent the token, the more likely a
-    /// store still has the history to resume from it.
+    /// Advances the resume token to the revisions that the node's change feed has reached, before the final event. The
+    /// more recent the token, the more likely a store still has the history to resume from it.
     fn advance_to_feed_position(&mut self) {
         self.subscription.request_position();
         if let Some(entry @ QueueEntry::Progress(_)) = self.subscription.queue.pop().filter(|_| self.fetched.is_empty())
@@ -279,8 +279,8 @@ impl Watcher {
             .reserve_spans(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.spans.boundaries())
     }
 
-    /// Waits for a page permit and for memory for the page's large values, and returns the latter. Returns `None` if a
-    /// keep-alive becomes due first.
+    /// Waits for a permit to fetch one page of events, and for memory for that page's large values. Returns the memory
+    /// reservation, or `None` if a keep-alive event becomes due first.
     async fn reserve_page(&mut self) -> Option<Reservation> {
         let env = self.watches.router.env();
         let pools = &self.watches.pools;
@@ -314,8 +314,9 @@ impl Watcher {
     /// the caller must drop the page that it has fetched.
     fn reserve_large_values(&mut self, reserved: &mut Reservation, bytes: usize) -> bool {
         let pool = &self.watches.pools.large_values;
-        // Cap the reservation at half the pool, so that one slow watcher cannot block all others. Take the whole pool
-        // only if two such pages would exceed it several times over.
+        // Cap the reservation at half the pool, so that one slow watcher cannot block all others. A page that is larger
+        // than twice the pool takes the whole pool instead, because two such pages at once would use far too much
+        // memory.
         self.bytes_to_reserve = if bytes > 2 * pool.size() { pool.size() } else { bytes.min(pool.size() / 2) };
         if pool.resize(reserved, self.bytes_to_reserve.max(reserved.size())).is_err() {
             return false;
@@ -368,7 +369,8 @@ impl Watcher {
         Ok(())
     }
 
-    /// Fetches into `fetched` the next changes that lie between the watcher's token and the start of its queue.
+    /// Fetches the next changes that the watcher has missed into `fetched`: those after its resume token and before the
+    /// first change in its queue.
     async fn catch_up(&mut self) -> Result<(), Error> {
         let Some(mut reserved) = self.reserve_page().await else { return Ok(()) };
         let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;

@@ -24,8 +24,8 @@ pub struct ConsistentSnapshotRevisions {
 }
 
 impl ConsistentSnapshotCoordinator {
-    /// Returns the revisions and locked keys of all shards in a consistent snapshot. Every queried store starts to
-    /// retain the keys of its later changes, even if it holds no part of this snapshot.
+    /// Returns the revisions and locked keys of all shards in a consistent snapshot. From this call on, every queried
+    /// store records which keys change, for the next continuous backup, even if it holds no part of this snapshot.
     pub async fn revisions(&self, snapshot: ConsistentSnapshotId) -> Result<ConsistentSnapshotRevisions, Error> {
         self.router.require_registered()?;
         let timeout = self.router.rpc().extend_timeout(STEP_TIMEOUT);
@@ -77,7 +77,7 @@ impl ConsistentSnapshotCoordinator {
     }
 
     /// Returns the first keys in `range` that changed between the revision `after` and a consistent snapshot. `range`
-    /// must lie within one shard view.
+    /// must lie within one shard of the snapshot.
     pub async fn changed_keys(
         &self,
         snapshot: ConsistentSnapshotId,

@@ -42,7 +42,8 @@ use crate::{
     router::Router,
 };
 
-/// Timeout for a store's response to a short snapshot step, such as listing its shard views.
+/// Timeout for a store's response to a quick request about a consistent snapshot, such as which of its shards the store
+/// holds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Initial delay before retrying a consistent snapshot, doubled up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(30);
@@ -53,10 +54,11 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct ConsistentSnapshotCoordinator {
     router: Router,
     cache: Arc<Mutex<ConsistentSnapshotCache>>,
-    /// The results of earlier write pauses, which determine the length of the next one.
+    /// What earlier snapshots have shown about how long the stores need to pause their writes. Determines the length of
+    /// the next pause.
     pacing: Arc<Mutex<PauseHistory>>,
     host_state: Arc<Mutex<SnapshotHostState>>,
-    /// The length of a write pause in a fast cluster: this node's `limits.cut-pause-max`.
+    /// How long the stores pause their writes for a snapshot in a fast cluster: this node's `limits.cut-pause-max`.
     base_pause: Duration,
     /// The upper limit to which the write pause may grow in a slow cluster.
     pause_max: Duration,
@@ -106,8 +108,8 @@ impl ConsistentSnapshotCoordinator {
         self.router.env().spawn("step of a cut", send);
     }
 
-    /// Sends `step` to the stores at `addresses`. Returns the shard views that they report, and whether all of them
-    /// responded.
+    /// Sends `step` to the stores at `addresses`. Returns which store holds each shard of the snapshot, and whether all
+    /// stores responded.
     async fn gather_shard_views(
         &self,
         addresses: &[String],
@@ -195,7 +197,7 @@ impl ConsistentSnapshotCoordinator {
         replies.iter().flatten().all(|reply| matches!(reply, ConsistentSnapshotReply::NotFound))
     }
 
-    /// Releases a consistent snapshot, so that the stores free their views.
+    /// Releases a consistent snapshot, so that the stores free the point-in-time views of their data that back it.
     pub fn release_snapshot(&self, snapshot: ConsistentSnapshotId) {
         lock(&self.cache).remove(snapshot);
         self.send_in_background(self.router.store_addresses(), snapshot, ConsistentSnapshotStep::Release);
@@ -241,7 +243,7 @@ impl ConsistentSnapshotCoordinator {
         }
     }
 
-    /// Reads the first page of `range` from one shard view, as stored and without resolving locks.
+    /// Reads the first page of `range` from one shard of a consistent snapshot, as stored and without resolving locks.
     async fn read_raw_page(
         &self,
         snapshot: ConsistentSnapshotId,
@@ -273,7 +275,7 @@ impl ConsistentSnapshotCoordinator {
             if order == Order::Descending && *part.start < *page.end && part.reaches_beyond(&page.end) {
                 // The range extends into a later shard that this node did not know, and a descending scan must start in
                 // the last shard. Retry from that shard's start. The request above has cached the locations of all
-                // shard views, except those whose stores did not respond.
+                // shards of the snapshot, except those whose stores did not respond.
                 part.start = page.end.into();
                 continue;
             }

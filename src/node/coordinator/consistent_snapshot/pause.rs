@@ -14,36 +14,37 @@ use matrixkv_base::{
 
 use super::{ConsistentSnapshotCoordinator, ShardViewLocations};
 
-/// Factor by which a consistent snapshot's write pause grows after it was too short. The factor is large because a
-/// store refuses further pauses for a cooldown after each one, which leaves time for few attempts. A successful pause
-/// does not shrink below this multiple of the slowest store's response time.
+/// Factor by which a consistent snapshot's write pause grows after it was too short. The factor is large because few
+/// attempts fit into a request's deadline: after each pause, a store refuses further ones for a while. After a
+/// successful snapshot the pause shrinks again, but not below this multiple of the slowest store's response time.
 const PAUSE_GROWTH_FACTOR: u32 = 4;
 
 /// What this node has learned about write pauses from its earlier consistent snapshots.
 #[derive(Default)]
 pub(super) struct PauseHistory {
-    /// The pause length that recent attempts needed.
+    /// How long recent consistent snapshots needed the stores to pause their writes.
     pause: Duration,
-    /// The addresses of the stores that did not acknowledge the last pause in time.
+    /// The addresses of the stores that did not acknowledge the last request to pause their writes in time.
     unresponsive_stores: Vec<String>,
 }
 
 /// Why a store refused to pause its writes.
 pub(super) enum PauseRefusal {
     RetryLater(String),
-    /// The store currently pauses only for the snapshots that scans share, so the caller must copy one of those; see
-    /// [`ConsistentSnapshotReply::UseShared`].
+    /// The store currently pauses its writes only for shared snapshots, each of which serves many scans. The caller
+    /// must copy such a snapshot instead of taking its own; see [`ConsistentSnapshotReply::UseShared`].
     UseShared,
 }
 
-/// The result of a write pause that no store refused. The snapshot may still lack some shards.
+/// The result of an attempt at a consistent snapshot in which no store refused to pause its writes. The snapshot may
+/// still lack some shards.
 pub(super) struct SnapshotAttempt {
     pub shard_views: ShardViewLocations,
-    /// The addresses of the stores that paused in time.
+    /// The addresses of the stores that paused their writes in time.
     pub stores: Vec<String>,
     unresponsive_stores: Vec<String>,
     pause: Duration,
-    /// The longest wait for a responsive store to acknowledge the pause.
+    /// The longest time that a responsive store took to acknowledge the request to pause its writes.
     slowest_response: Duration,
 }
 
@@ -65,8 +66,8 @@ impl SnapshotAttempt {
 }
 
 impl ConsistentSnapshotCoordinator {
-    /// Returns the pause length for a cluster with fast disks. It allows time for the request to reach a leader, and
-    /// two round trips for the writes in flight.
+    /// Returns how long a consistent snapshot pauses writes in a cluster with fast disks. That allows time for the
+    /// request to reach a leader, and two round trips for the writes in flight to commit.
     pub(super) fn shortest_pause(&self) -> Duration {
         let leaders: Vec<_> =
             self.router.routes_and_stores().0.iter().filter_map(|route| Some(route.leader?.store)).collect();
@@ -80,16 +81,16 @@ impl ConsistentSnapshotCoordinator {
     }
 
     /// Returns the addresses of the stores to include in a snapshot, and those of the unresponsive stores to skip.
-    /// Waiting for an unresponsive store would prolong the other stores' write pause, and with it the cooldown in which
-    /// they refuse the next pause.
+    /// Waiting for an unresponsive store would keep the other stores' writes paused for longer, and the longer a pause,
+    /// the longer they refuse the next one.
     pub(super) fn stores_to_pause_and_skip(&self) -> (Vec<String>, Vec<String>) {
         let unresponsive = lock(&self.pacing).unresponsive_stores.clone();
         let is_responsive = |address: &String| !(unresponsive.contains(address) && self.router.is_unresponsive_at(address));
         self.router.store_addresses().into_iter().partition(is_responsive)
     }
 
-    /// Pauses writes on the stores, then resumes them and collects their shard views. `pause_step` builds the request
-    /// from the pause length.
+    /// Pauses writes on the stores, then resumes them and collects which shards each store has captured for the
+    /// snapshot. `pause_step` builds the request from the pause length.
     pub(super) async fn pause_and_resume(
         &self,
         snapshot: ConsistentSnapshotId,
@@ -114,13 +115,15 @@ impl ConsistentSnapshotCoordinator {
                 Some(ConsistentSnapshotReply::UseShared) => Some(PauseRefusal::UseShared),
                 _ => None,
             };
-            // Abort without waiting for the other replies. A store that completed its pause would refuse another one
-            // for a cooldown, and so would fail the retry just when the refusing store is ready.
+            // Abort without waiting for the other replies. A store that completes a write pause refuses the next one
+            // for a while, so our retry would fail at that store even after the store that refused here has become
+            // ready.
             if let Some(refusal) = refusal {
                 self.send_in_background(responsive.clone(), snapshot, ConsistentSnapshotStep::Release);
                 return Err(refusal);
             }
-            // Ignore the time of an unresponsive store, because a longer pause would not help it.
+            // Do not count the response time of an unresponsive store, because a longer write pause would not help that
+            // store.
             if has_paused || !self.router.is_unresponsive_at(address) {
                 slowest_response = self.router.env().now().since(started_at);
             }
@@ -136,8 +139,8 @@ impl ConsistentSnapshotCoordinator {
         Ok(SnapshotAttempt { shard_views, stores, unresponsive_stores, pause, slowest_response })
     }
 
-    /// Sets the length of the next pause from this attempt's outcome, and returns whether it grew. The pause shrinks
-    /// only slowly, because a store that had no write in flight this time may have one next time.
+    /// Sets the length of the next snapshot's write pause from this attempt's outcome, and returns whether it grew. The
+    /// pause shrinks only slowly, because a store that had no write in flight this time may have one next time.
     pub(super) fn adapt_pause(&self, attempt: &SnapshotAttempt, is_complete: bool) -> bool {
         let next = if is_complete {
             (attempt.slowest_response * PAUSE_GROWTH_FACTOR).clamp(attempt.pause * 7 / 8, attempt.pause)

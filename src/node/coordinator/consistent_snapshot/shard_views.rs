@@ -10,18 +10,19 @@ use matrixkv_base::{
     wire::{ConsistentSnapshotId, ConsistentSnapshotReply},
 };
 
-/// Interval of the keep-alives sent to all stores while a consistent snapshot is being read, so that they keep their
-/// views.
+/// Interval of the keep-alives sent to all stores while a consistent snapshot is being read, so that the snapshot does
+/// not expire.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of consistent snapshots whose shard view locations a node caches.
+/// Maximum number of consistent snapshots for which a node caches which store holds each shard.
 const CACHED_SNAPSHOTS_MAX: Threshold<usize> = threshold!("cached-cuts", 16);
 
-/// The locations of a consistent snapshot's shard views: the key range and store address of each, indexed by start key.
+/// Which store holds each shard of a consistent snapshot: the shard's key range and the store's address, indexed by
+/// start key.
 #[derive(Clone, Default)]
 pub(super) struct ShardViewLocations(BTreeMap<Vec<u8>, (KeyRange, String)>);
 
 impl ShardViewLocations {
-    /// Collects the shard views listed in the `replies` from the stores at `addresses`.
+    /// Collects the snapshot's shards that the stores at `addresses` have listed in their `replies`.
     pub fn new(addresses: &[String], replies: Vec<Option<ConsistentSnapshotReply>>) -> ShardViewLocations {
         let mut shard_views = ShardViewLocations::default();
         for (address, reply) in addresses.iter().zip(replies) {
@@ -41,7 +42,7 @@ impl ShardViewLocations {
             .filter(|(range, _)| range.contains(key))
     }
 
-    /// Returns the shard views that overlap `range`.
+    /// Returns the key range and store address of each of the snapshot's shards that overlaps `range`.
     pub fn overlapping(&self, range: &KeyRange) -> Vec<(KeyRange, String)> {
         let first = self.find(&range.start).map_or(&range.start, |(shard_view, _)| &shard_view.start);
         let later = self.0.range(first.clone()..).map(|(_, shard_view)| shard_view);
@@ -69,7 +70,7 @@ struct CachedSnapshot {
     reader_count: usize,
 }
 
-/// Caches the shard view locations of the consistent snapshots that this node has recently read.
+/// Caches which store holds each shard, for the consistent snapshots that this node has recently read.
 #[derive(Default)]
 pub(super) struct ConsistentSnapshotCache(BTreeMap<ConsistentSnapshotId, CachedSnapshot>);
 
@@ -91,7 +92,7 @@ impl ConsistentSnapshotCache {
         })
     }
 
-    /// Caches the shard views that the stores have just reported for a snapshot.
+    /// Caches the locations of a snapshot's shards, which the stores have just reported.
     pub fn insert(
         &mut self,
         snapshot: ConsistentSnapshotId,
@@ -104,8 +105,8 @@ impl ConsistentSnapshotCache {
         cached.shard_views.clone()
     }
 
-    /// Registers a scan as a reader of a shared snapshot, and caches the shard views that it needs. The scan must call
-    /// [`Self::remove_reader`] afterwards.
+    /// Registers a scan as a reader of a snapshot that several scans share, and caches the locations of the shards that
+    /// this scan needs. The scan must call [`Self::remove_reader`] afterwards.
     pub fn add_reader(&mut self, snapshot: ConsistentSnapshotId, shard_views: Vec<(KeyRange, String)>, now: Instant) {
         let cached = self.entry(snapshot, now);
         cached.reader_count += 1;
@@ -127,7 +128,7 @@ impl ConsistentSnapshotCache {
         self.0.remove(&snapshot);
     }
 
-    /// Returns the start of the last cached shard view in `range`, or the start of `range` if there is none.
+    /// Returns the start key of the snapshot's last cached shard in `range`, or the start of `range` if there is none.
     pub fn last_boundary(&self, snapshot: ConsistentSnapshotId, range: &KeyRange) -> Vec<u8> {
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
         let last = self

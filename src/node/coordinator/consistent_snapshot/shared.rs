@@ -25,19 +25,19 @@ use super::{
 };
 use crate::error::Error;
 
-/// Maximum number of scans that can wait at one node for its next shared snapshot.
+/// Maximum number of scans that can wait at one node for the next consistent snapshot, which they will all share.
 const WAITING_SCANS_MAX: usize = 1 << 16;
-/// Maximum number of shared snapshots for which a host counts readers. If a release is lost, the stores expire the
-/// snapshot themselves.
+/// Maximum number of consistent snapshots whose readers (the scans that share them) a node counts. If a reader's
+/// release is lost, the stores expire the snapshot themselves.
 const TRACKED_SNAPSHOTS_MAX: usize = 64;
-/// The interval between the starts of two write pauses, as a multiple of the pause length. After a pause, a store
-/// refuses the next one for nine times as long (its cooldown).
+/// The minimum interval between the starts of two consistent snapshots, as a multiple of the time for which each pauses
+/// writes. So after a pause, a store refuses the next one for nine times as long.
 const PAUSE_INTERVAL_FACTOR: u32 = 10;
-/// Retry delay after a store refuses a write pause although it had reported being ready, as happens when two nodes take
-/// shared snapshots at the same time.
+/// Retry delay after a store refuses to pause its writes for a consistent snapshot although it had reported being
+/// ready, as happens when two nodes take snapshots at the same time.
 const REFUSED_PAUSE_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// A scan that is waiting for the next shared snapshot.
+/// A scan that is waiting for the next consistent snapshot, which it will share with the other waiting scans.
 struct WaitingScan {
     needed: KeyRange,
     reply: oneshot::Sender<Result<SharedSnapshot, String>>,
@@ -92,8 +92,8 @@ impl ConsistentSnapshotCoordinator {
                 Err(reason) => reason,
             };
             self.back_off(&mut backoff, deadline, &reason).await?;
-            // Alternate between the host and this node. The host may be down, or cut off from a store that this node
-            // can reach.
+            // Alternate between asking the node that takes the cluster's shared snapshots and taking one on this node.
+            // The other node may be down, or cut off from a store that this node can reach.
             host = if host.is_some() { None } else { self.choose_host() };
         }
     }
@@ -102,7 +102,7 @@ impl ConsistentSnapshotCoordinator {
         self.pause_max * PAUSE_INTERVAL_FACTOR
     }
 
-    /// Returns the address of the node that should host shared snapshots, or `None` for this node.
+    /// Returns the address of the node that should take the snapshots that all scans share, or `None` for this node.
     fn choose_host(&self) -> Option<String> {
         if !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
             return None;
@@ -146,7 +146,8 @@ impl ConsistentSnapshotCoordinator {
         }
     }
 
-    /// Creates a consistent snapshot owned by `user` as a copy of the next shared one.
+    /// Creates a consistent snapshot owned by `user` without another write pause, by copying the next snapshot that is
+    /// taken for scans to share.
     pub(super) async fn copy_shared(
         &self,
         needed: &KeyRange,
@@ -172,8 +173,8 @@ impl ConsistentSnapshotCoordinator {
         Err(refusal.unwrap_or_else(|| "a store has lost its part of the snapshot, or does not answer".into()))
     }
 
-    /// Waits for the next shared snapshot that this node hosts, on behalf of one reader. The reader must call
-    /// [`Self::release_shared`] afterwards.
+    /// Waits, on behalf of one reader, for the next snapshot that this node takes for scans to share. The reader must
+    /// call [`Self::release_shared`] afterwards.
     pub async fn host_shared(&self, needed: KeyRange) -> Result<SharedSnapshot, String> {
         let (reply, receiver) = oneshot::channel();
         let was_serving = {
@@ -191,7 +192,7 @@ impl ConsistentSnapshotCoordinator {
         shared.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_message()))
     }
 
-    /// Releases one reader's reference to a shared snapshot. After the last one, the stores free their views.
+    /// Releases one reader's reference to a shared snapshot. After the last one, the stores free the snapshot.
     pub fn release_shared(&self, id: ConsistentSnapshotId) {
         let mut host = lock(&self.host_state);
         let Some(index) = host.in_use.iter().position(|snapshot| snapshot.id == id) else { return };
@@ -218,8 +219,8 @@ impl ConsistentSnapshotCoordinator {
         }
     }
 
-    /// Drops the cancelled scans, and returns whether any scan is still waiting. If not, records that the host loop has
-    /// stopped.
+    /// Drops the cancelled scans, and returns whether any scan is still waiting. If not, records that the task that
+    /// takes snapshots for them has stopped.
     fn keep_serving(&self) -> bool {
         let mut host = lock(&self.host_state);
         host.waiting.retain(|waiter| !waiter.reply.is_closed());

@@ -10,7 +10,7 @@ use matrixkv_base::{
 
 use crate::router::CallError;
 
-/// The merged inventories of all nodes that responded.
+/// What a recovery has learned from all nodes that responded: their replicas, and the stores and shards that they know.
 #[derive(Default)]
 pub(super) struct ClusterInventory {
     pub knowledge: ClusterKnowledge,
@@ -36,7 +36,8 @@ impl ClusterInventory {
         self.knowledge.members.iter().filter(move |member| !is_gone(member.node))
     }
 
-    /// Returns the name of a `lost` node that has rejoined Prophet with a store other than the lost `stores`.
+    /// Returns the name of a node that is listed in `lost` but has since rejoined Prophet with a new store, one that is
+    /// not among the lost `stores`.
     pub fn rejoined_member(&self, lost: &[String], stores: &[StoreId]) -> Option<&str> {
         let has_other_store = |member: &&MemberInfo| {
             self.knowledge.stores.iter().any(|store| store.node == member.node && !stores.contains(&store.id))
@@ -44,7 +45,7 @@ impl ClusterInventory {
         self.members().filter(|member| lost.contains(&member.name)).find(has_other_store).map(|member| &*member.name)
     }
 
-    /// Returns whether the store with the data directory `node` responded.
+    /// Returns whether the store whose data directory has the token `node` responded.
     pub fn has_responded(&self, node: NodeToken) -> bool {
         self.knowledge.stores.iter().any(|store| store.node == node && self.replicas.contains_key(&store.id))
     }

@@ -57,8 +57,9 @@ impl RecoveryCoordinator {
     /// Recovers Prophet if it has no leader and most of its members are on the `lost` nodes. The surviving member with
     /// the longest log continues alone, using the merged knowledge of all surviving nodes.
     ///
-    /// If `stores` is given, only those stores' data directories count as lost. A node may have rejoined with an empty
-    /// directory since an earlier attempt, and a member that cannot reach it must not continue alone a second time.
+    /// If `stores` is given, only those stores count as lost, and not newer stores on the same nodes. A lost node may
+    /// have rejoined with an empty data directory after an earlier recovery attempt. That node must not trigger a
+    /// second recovery if it is merely unreachable.
     pub fn recover_prophet<'a>(
         &'a self,
         lost: &'a [String],
@@ -119,7 +120,8 @@ impl RecoveryCoordinator {
         let mut lost_members = self.router.address_book().members.clone();
         lost_members.retain(|member| lost.contains(&member.name));
         let responses = join_all(lost_members.iter().map(|member| self.call_member(member, ProphetRequest::LogEnd))).await;
-        // A node that lost its data directory also responds, but is not a member yet and does not count.
+        // A node that lost its data directory also responds, but with another reply, because it is no longer a member.
+        // It still counts as lost.
         let is_running = |(_, response): &(_, _)| matches!(response, Ok(ProphetReply::LogEnd(_) | ProphetReply::RetryLater(_)));
         match lost_members.iter().zip(responses).find(is_running) {
             Some((member, _)) => Err(Error::invalid(format!("{} answers, so it is not lost", member.name))),

@@ -19,8 +19,8 @@ use crate::{
 
 /// Timeout for a node's response. All known nodes are polled concurrently.
 const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Timeout for asking the node at a missing store's address whether it has quarantined files. It is short because a
-/// node that runs there has already responded to the inventory poll.
+/// Timeout for asking the node at a missing store's address whether it has quarantined corrupt files. It is short
+/// because a node that is running there has just responded to the request for its list of replicas.
 const SHORT_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects and merges the inventories of all reachable nodes, following each newly discovered address.
@@ -69,14 +69,14 @@ pub(super) fn collect_health_reports<'a>(
         }));
         let (responses, quarantined_stores) = join(responses, find_quarantined_stores(router, inventory)).await;
         inventory.with_quarantined_files = quarantined_stores;
-        // Fetch orphaned ranges after the health reports, so that a replica orphaned in between appears in at least one
-        // of them.
+        // Fetch the orphaned ranges (rows kept from former replicas) after the health reports. A replica that is
+        // removed between the two requests then appears in at least one of the results.
         inventory.orphaned_ranges = fetch_orphaned_ranges(router, inventory).await;
         inventory.add_health_reports(responses)
     })
 }
 
-/// Fetches the orphaned ranges of the stores that responded; see [`ClusterInventory::orphaned_ranges`].
+/// Fetches the orphaned ranges (rows kept from former replicas) of the stores that responded.
 async fn fetch_orphaned_ranges(router: &Router, inventory: &ClusterInventory) -> Vec<(StoreId, KeyRange)> {
     let stores = inventory.knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
     let responses = stores.map(async |store| {

@@ -19,20 +19,21 @@ pub struct RecoveryPreview {
     pub survivors: Vec<StoreInfo>,
     /// The stores that did not respond but were not specified as lost. A recovery cannot start without them.
     pub unresponsive: Vec<StoreInfo>,
-    /// The stores that were specified as lost but responded. They cannot be given up.
+    /// The stores that the administrator specified as lost, but that responded. A recovery refuses to treat them as
+    /// lost.
     pub still_running: Vec<StoreInfo>,
     /// The stores that were specified as lost and whose nodes have quarantined files.
     pub with_quarantined_files: Vec<StoreInfo>,
     /// The whole key space as ascending ranges, each with its shard, if any node knows it, and its predicted outcome.
     pub shards: Vec<(KeyRange, Option<ShardId>, Fate)>,
-    /// The ranges whose outcome may still improve, because a replica that lacks their rows may catch up. In ascending
-    /// order.
+    /// The ranges whose predicted outcome may still improve, because a surviving replica that lacks their rows may yet
+    /// catch up. In ascending order.
     pub provisional_ranges: Vec<KeyRange>,
     /// The locked keys that may lose an acknowledged write although their shards keep a quorum.
     pub at_risk_keys: AtRiskKeys,
     /// Whether a quorum of Prophet's members survives.
     pub prophet_keeps_quorum: bool,
-    /// The number of users in the newest surviving copy of the policy.
+    /// The number of users in the newest surviving copy of the user list.
     pub user_count: usize,
 }
 
@@ -136,9 +137,9 @@ impl SurvivingReplicas<'_> {
         if forced.is_empty() { by_quorum } else { self.predict_with_forced(&layout, &forced) }
     }
 
-    /// Returns the shards that Prophet will recover by force although most of their voters survive. Such a shard has no
-    /// leader, at least half of its voters have no data, and its left neighbor is lost and so may have absorbed it in a
-    /// merge.
+    /// Returns the shards that Prophet will recover by force although most of their voters survive. That happens if a
+    /// shard has no leader, at least half of its voters have no data, and its left neighbor is lost. The neighbor may
+    /// then have absorbed the shard in a merge that no survivor knows of.
     fn find_force_recovered(&self, shards: &[Shard], by_quorum: &[RangePrediction]) -> BTreeSet<ShardId> {
         let kept: BTreeSet<_> =
             by_quorum.iter().filter(|prediction| prediction.fate == Fate::Kept).filter_map(|prediction| prediction.id).collect();
@@ -185,7 +186,8 @@ impl SurvivingReplicas<'_> {
             }
             let (own, merged) = self.split_off_missed_merges(&shard);
             predictions.extend(self.predict_without_quorum(&own, Some(&shard), &kept));
-            // These outcomes are not final, because a replica's log may still contain the merge.
+            // The prediction for the merged keys is not final: a replica's log may still contain the merge, and
+            // applying it would give the replica those keys.
             let parts = merged.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept));
             predictions.extend(parts.map(|part| RangePrediction { id: Some(shard.id), is_final: false, ..part }));
         }
@@ -194,8 +196,9 @@ impl SurvivingReplicas<'_> {
         predictions
     }
 
-    /// Splits the range of `shard` into the prefix that some surviving replica has, and the parts that all of them lack
-    /// because they missed a merge. Those parts are split at the boundaries of other shards' replicas.
+    /// Divides the range of `shard` into the leading keys, which some surviving replica of it holds, and the remaining
+    /// keys, which all its surviving replicas lack because they missed a merge. The remaining keys are split further at
+    /// the boundaries of other shards' replicas.
     fn split_off_missed_merges(&self, shard: &Shard) -> (KeyRange, Vec<KeyRange>) {
         let own = self.replicas.values().filter_map(|replicas| replicas.get(&shard.id));
         let own: Vec<_> = own.map(|replica| replica.range.clone()).collect();
@@ -211,7 +214,7 @@ impl SurvivingReplicas<'_> {
     }
 
     /// Returns whether the voter `peer` survives and counts toward the quorum of `shard`. A voter that missed the
-    /// shard's split will catch up if the parent shard is in `kept`.
+    /// shard's split will catch up if the parent shard is in `kept`, the set of shards that keep their quorum.
     fn counts_toward_quorum(&self, shard: &Shard, peer: &Peer, kept: &ShardsWithQuorum) -> bool {
         let Some(replicas) = self.replicas.get(&peer.store) else { return self.unresponsive.contains(&peer.store) };
         let catches_up = |other: &&Shard| kept.contains_key(&other.id) && other.range.covers(&shard.range);
@@ -231,9 +234,9 @@ impl SurvivingReplicas<'_> {
             self.replicas.values().any(|replicas| replicas.contains_key(&shard.id))
                 || shard.peers.iter().any(|peer| self.unresponsive.contains(&peer.store))
         });
-        // Find the replicas that could supply rows for `range`. A member of a shard that keeps its quorum overlaps
-        // `range` only because it lags behind a split, and cannot supply rows until it has applied or skipped that
-        // split.
+        // Find the replicas of other shards that could supply rows for `range`. If the other shard keeps its quorum,
+        // its replica overlaps `range` only because it lags behind a split, and it cannot supply rows until it has
+        // caught up.
         let mut lagging = Vec::new();
         let mut sources = self.orphaned_ranges.clone();
         for (store, replicas) in &self.replicas {
