@@ -40,10 +40,10 @@ impl FileFault {
     /// Parses a line that starts with structured fields. Returns `None` for a line from an older release, which has
     /// only the message.
     fn parse_structured(line: &str) -> Option<FileFault> {
-        let (fields, words) = line.strip_prefix('[')?.split_once("] ")?;
+        let (fields, message) = line.strip_prefix('[')?.split_once("] ")?;
         let field = |name| fields.split(' ').find_map(|field| field.strip_prefix(name));
         Some(FileFault {
-            message: words.into(),
+            message: message.into(),
             fault: if field("proven=")?.parse().ok()? { ReadFault::WrongBytes } else { ReadFault::Unreadable },
             is_zeroed: field("zeroed=")?.parse().ok()?,
             shard: field("shard=").map(str::parse).transpose().ok()?.map(ShardId),
@@ -172,7 +172,7 @@ mod tests {
             CorruptionMarker::default().with_error(wrong()).needs_witnesses()
                 && once.with_error(wrong()).proves_corruption()
         );
-        let often = (0..1000).fold(once, |mark, _| mark.with_error(wrong()));
+        let often = (0..1000).fold(once, |marker, _| marker.with_error(wrong()));
         assert_eq!((often.failed_runs(), often.last_error()), (PERSISTENT_ERROR_COUNT + 1, "WrongBytes"));
     }
 }

@@ -153,19 +153,19 @@ pub enum RedundancyCheckPhase {
 #[derive(Clone, Debug)]
 struct RetrySchedule {
     /// The earliest time of the next attempt.
-    due: Instant,
+    next_attempt_at: Instant,
     backoff: Backoff,
 }
 
 impl Default for RetrySchedule {
     fn default() -> RetrySchedule {
-        RetrySchedule { due: Instant::default(), backoff: Backoff::new(POLL_INTERVAL, BACKOFF_MAX) }
+        RetrySchedule { next_attempt_at: Instant::default(), backoff: Backoff::new(POLL_INTERVAL, BACKOFF_MAX) }
     }
 }
 
 impl RetrySchedule {
     fn postpone(&mut self, now: Instant) {
-        self.due = now + self.backoff.next_delay();
+        self.next_attempt_at = now + self.backoff.next_delay();
     }
 }
 
@@ -181,7 +181,7 @@ pub struct DataDirLifecycle {
     /// The reason why the node is keeping its corrupt or quarantined files.
     keep_reason: Option<String>,
     /// The stores that read all their data in the last [`Action::Verify`].
-    verified: BTreeSet<StoreId>,
+    verified_stores: BTreeSet<StoreId>,
     /// When this node may next reread its own files ([`Action::Recheck`]).
     recheck_retry: RetrySchedule,
     /// When this node may next have all stores read their data ([`Action::Verify`]).
@@ -195,7 +195,7 @@ impl Default for DataDirLifecycle {
             marker: None,
             error_message: String::new(),
             keep_reason: None,
-            verified: BTreeSet::new(),
+            verified_stores: BTreeSet::new(),
             recheck_retry: RetrySchedule::default(),
             verification_retry: RetrySchedule::default(),
         }
@@ -216,9 +216,9 @@ impl DataDirLifecycle {
             (DataDirState::Opening { failures }, Event::OpenFailed { fault, message }) => {
                 self.on_open_failed(failures, fault, message, local)
             }
-            (DataDirState::Opening { .. }, Event::Opened(mark)) => {
-                self.error_message = mark.as_ref().map(|mark| mark.last_error().into()).unwrap_or_default();
-                (self.state, self.marker) = (DataDirState::Starting, mark);
+            (DataDirState::Opening { .. }, Event::Opened(marker)) => {
+                self.error_message = marker.as_ref().map(|marker| marker.last_error().into()).unwrap_or_default();
+                (self.state, self.marker) = (DataDirState::Starting, marker);
                 Action::AwaitStore
             }
             (DataDirState::Starting, Event::Done) => self.on_store_started(local),
@@ -270,35 +270,35 @@ impl DataDirLifecycle {
     pub fn authorize_unquarantine(
         &self,
         number: u32,
-        inquiry: &UnquarantineEvidence,
+        evidence: &UnquarantineEvidence,
     ) -> Result<FilePermit<UnquarantineFiles>, String> {
         assert_eq!(
             self.state,
             DataDirState::Opening { failures: 0 },
             "files are taken back only while no node has them open"
         );
-        let objection = inquiry.objection_to_store().or_else(|| inquiry.objection_to_files());
-        planted!(TakeBackUnchecked, let objection = None);
-        objection.map_or(Ok(FilePermit(UnquarantineFiles { number })), Err)
+        let rejection = evidence.objection_to_store().or_else(|| evidence.reason_files_may_be_stale());
+        planted!(TakeBackUnchecked, let rejection = None);
+        rejection.map_or(Ok(FilePermit(UnquarantineFiles { number })), Err)
     }
 
-    fn on_open_failed(&mut self, failures: usize, fault: ReadFault, why: String, local: &DataDirStatus) -> Action {
+    fn on_open_failed(&mut self, failures: usize, fault: ReadFault, message: String, local: &DataDirStatus) -> Action {
         planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
         // Retry first: shared storage can return a transient error to all nodes at once, so a read error counts only if
         // it persists.
         if fault == ReadFault::Unreadable
             && let Some(pause) = OPEN_RETRY_DELAYS_SECS.get(failures).copied().map(Duration::from_secs)
         {
-            log::warn!(why, ?pause, "the disk cannot read the data folder: this node tries again");
+            log::warn!(error = message, ?pause, "the disk cannot read the data folder: this node tries again");
             self.state = DataDirState::Opening { failures: failures + 1 };
             return Action::Sleep(pause);
         }
         if !local.has_peers {
-            return Action::Exit(Exit::DiskError(why));
+            return Action::Exit(Exit::DiskError(message));
         }
-        self.error_message = why;
+        self.error_message = message;
         match fault {
-            ReadFault::Unreadable => self.try_to_leave(AbandonCause::Unreadable),
+            ReadFault::Unreadable => self.try_to_abandon_files(AbandonCause::Unreadable),
             // This data directory will never open, so no quorum can depend on it.
             ReadFault::WrongBytes => self.abandon_files(),
         }
@@ -325,7 +325,7 @@ impl DataDirLifecycle {
         Action::Idle
     }
 
-    fn on_read_failed(&mut self, fault: ReadFault, why: String, line: FileFault, local: &DataDirStatus) -> Action {
+    fn on_read_failed(&mut self, fault: ReadFault, message: String, line: FileFault, local: &DataDirStatus) -> Action {
         let has_failed = matches!(
             self.state,
             DataDirState::Corrupt(_)
@@ -335,13 +335,13 @@ impl DataDirLifecycle {
         assert!(!has_failed && self.state != DataDirState::Abandoned, "only the first error of a run is judged");
         // Without other replicas, abandoning the files would lose the data, so the administrator must decide.
         if !local.has_peers {
-            return Action::Exit(Exit::DiskError(why));
+            return Action::Exit(Exit::DiskError(message));
         }
         // Write the corruption marker file before anything else, because the next start must know which page to avoid.
-        let mark = self.marker.take().unwrap_or_default().with_error(line);
+        let marker = self.marker.take().unwrap_or_default().with_error(line);
         (self.state, self.marker, self.error_message, self.keep_reason) =
-            (DataDirState::Corrupt(fault), Some(mark.clone()), why, None);
-        Action::SaveMarker(mark)
+            (DataDirState::Corrupt(fault), Some(marker.clone()), message, None);
+        Action::SaveMarker(marker)
     }
 
     /// Decides whether to restart or to abandon the files, once the corruption marker file with the new error is
@@ -351,7 +351,7 @@ impl DataDirLifecycle {
         planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
         if fault == ReadFault::Unreadable && runs < PERSISTENT_ERROR_COUNT {
             log::error!(
-                why = self.error_message,
+                error = self.error_message,
                 "the disk cannot read a file: this node starts again, and reads it anew"
             );
             self.state = DataDirState::Restarting;
@@ -359,10 +359,10 @@ impl DataDirLifecycle {
             return Action::Sleep(POLL_INTERVAL * (runs as u32 - 1));
         }
         log::error!(
-            why = self.error_message,
+            error = self.error_message,
             "a file is damaged: this node replaces its files as soon as the others can do without it"
         );
-        self.try_to_leave(AbandonCause::EngineFailed { attempts_left: ATTEMPTS_BEFORE_RESTART })
+        self.try_to_abandon_files(AbandonCause::EngineFailed { attempts_left: ATTEMPTS_BEFORE_RESTART })
     }
 
     fn restart(&self) -> Action {
@@ -374,18 +374,18 @@ impl DataDirLifecycle {
         if local.has_failed_engine {
             return Action::WaitPollInterval;
         }
-        if now < self.recheck_retry.due {
-            return self.leave_if_corrupt(now, failed_checks, local);
+        if now < self.recheck_retry.next_attempt_at {
+            return self.abandon_files_if_corrupt(now, failed_checks, local);
         }
-        let mark = self.marker.as_ref().expect("only a mark makes a folder suspect");
+        let marker = self.marker.as_ref().expect("only a mark makes a folder suspect");
         // Only the engine can distinguish a zeroed block from one that was never written. Rereading the files would
         // miss the corruption, so treat it as confirmed.
-        if mark.has_zeroed_block() {
+        if marker.has_zeroed_block() {
             return self.on_rechecked(now, failed_checks, Some(ReadFault::WrongBytes), local);
         }
         // A node that exits during a flush leaves free blocks without valid checksums, which are harmless. Wrong bytes
         // therefore count only if an engine has encountered some.
-        Action::Recheck { counts_wrong_bytes: mark.proves_corruption() }
+        Action::Recheck { counts_wrong_bytes: marker.proves_corruption() }
     }
 
     fn on_rechecked(
@@ -401,7 +401,7 @@ impl DataDirLifecycle {
             None if local.has_failed_engine => return Action::WaitPollInterval,
             None => {
                 log::warn!(
-                    was = self.error_message,
+                    previous_error = self.error_message,
                     "all files were read again and are sound: they no longer count as damaged"
                 );
                 self.state = DataDirState::ClearingMarker;
@@ -412,39 +412,39 @@ impl DataDirLifecycle {
         };
         self.recheck_retry.postpone(now);
         self.state = DataDirState::Suspect { failed_checks };
-        self.leave_if_corrupt(now, failed_checks, local)
+        self.abandon_files_if_corrupt(now, failed_checks, local)
     }
 
     fn on_marker_cleared(&mut self, local: &DataDirStatus) -> Action {
-        if self.marker.take().is_some_and(|mark| mark.needs_witnesses()) {
-            let why = "its files are sound again, and only a start lets its witnesses apply";
-            return Action::Exit(Exit::Restart(why.into()));
+        if self.marker.take().is_some_and(|marker| marker.needs_witnesses()) {
+            let reason = "its files are sound again, and only a start lets its witnesses apply";
+            return Action::Exit(Exit::Restart(reason.into()));
         }
         self.trust_files(local)
     }
 
-    fn leave_if_corrupt(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
-        if failed_checks < PERSISTENT_ERROR_COUNT || now < self.verification_retry.due || !local.has_peers {
+    fn abandon_files_if_corrupt(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
+        if failed_checks < PERSISTENT_ERROR_COUNT || now < self.verification_retry.next_attempt_at || !local.has_peers {
             return Action::WaitPollInterval;
         }
-        self.try_to_leave(AbandonCause::MarkerConfirmed)
+        self.try_to_abandon_files(AbandonCause::MarkerConfirmed)
     }
 
-    fn try_to_leave(&mut self, cause: AbandonCause) -> Action {
+    fn try_to_abandon_files(&mut self, cause: AbandonCause) -> Action {
         planted!(LeaveWithoutAsking, return self.abandon_files());
         self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Surveying);
         Action::Survey
     }
 
     fn step_leaving(&mut self, now: Instant, cause: AbandonCause, phase: RedundancyCheckPhase, event: Event) -> Action {
-        let obstacle = match (phase, event) {
+        let reason = match (phase, event) {
             (RedundancyCheckPhase::Waiting, Event::Done)
                 if cause == (AbandonCause::EngineFailed { attempts_left: 0 }) =>
             {
                 probe!(Refills, "a node starts again with its damaged files, since the cluster needs it");
                 return self.restart();
             }
-            (RedundancyCheckPhase::Waiting, Event::Done) => return self.try_to_leave(cause),
+            (RedundancyCheckPhase::Waiting, Event::Done) => return self.try_to_abandon_files(cause),
             (RedundancyCheckPhase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
                 // Verify first, because the remaining quorum may have corruption that no read has detected yet.
                 Ok(()) => {
@@ -452,42 +452,42 @@ impl DataDirLifecycle {
                     self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Verifying);
                     return Action::Verify;
                 }
-                Err(obstacle) => obstacle,
+                Err(reason) => reason,
             },
             // From this state on, the node's report announces that it is leaving. If two nodes get here, the one that
             // surveys last sees the other. A node whose files do not open announces nothing, but the others count it as
             // down.
             (RedundancyCheckPhase::Verifying, Event::Verified(Ok(stores))) => {
-                (self.state, self.verified) = (DataDirState::Leaving(cause, RedundancyCheckPhase::Confirming), stores);
+                (self.state, self.verified_stores) = (DataDirState::Leaving(cause, RedundancyCheckPhase::Confirming), stores);
                 return Action::Survey;
             }
-            (RedundancyCheckPhase::Verifying, Event::Verified(Err(obstacle))) => obstacle,
+            (RedundancyCheckPhase::Verifying, Event::Verified(Err(reason))) => reason,
             (RedundancyCheckPhase::Confirming, Event::Surveyed(survey)) => {
-                match survey.can_spare_node().and_then(|()| survey.ensure_all_verified(&self.verified)) {
+                match survey.can_spare_node().and_then(|()| survey.ensure_all_verified(&self.verified_stores)) {
                     Ok(()) => return self.abandon_files(),
-                    Err(obstacle) => obstacle,
+                    Err(reason) => reason,
                 }
             }
             (phase, event) => unreachable!("no action of {phase:?} ends with {event:?}"),
         };
-        self.keep_files(now, cause, phase, obstacle)
+        self.keep_files(now, cause, phase, reason)
     }
 
-    /// Keeps the files for now, because `keep_reason` stopped the attempt to abandon them in `phase`.
+    /// Keeps the files for now, because `reason` stopped the attempt to abandon them in `phase`.
     fn keep_files(
         &mut self,
         now: Instant,
         cause: AbandonCause,
         phase: RedundancyCheckPhase,
-        obstacle: String,
+        reason: String,
     ) -> Action {
         match cause {
             AbandonCause::Unreadable => {
-                log::error!(obstacle, "this node keeps the files that it cannot read, since the cluster may need them");
+                log::error!(reason, "this node keeps the files that it cannot read, since the cluster may need them");
                 return self.restart();
             }
             AbandonCause::MarkerConfirmed => {
-                log::debug!(obstacle, "this node keeps its damaged files");
+                log::debug!(reason, "this node keeps its damaged files");
                 if phase != RedundancyCheckPhase::Surveying {
                     self.verification_retry.postpone(now);
                 }
@@ -495,14 +495,14 @@ impl DataDirLifecycle {
                 self.state = DataDirState::Suspect { failed_checks: PERSISTENT_ERROR_COUNT };
             }
             AbandonCause::EngineFailed { attempts_left } => {
-                log::warn!(obstacle, "this node keeps its damaged files");
+                log::warn!(reason, "this node keeps its damaged files");
                 self.state = DataDirState::Leaving(
                     AbandonCause::EngineFailed { attempts_left: attempts_left - 1 },
                     RedundancyCheckPhase::Waiting,
                 );
             }
         }
-        self.keep_reason = Some(obstacle);
+        self.keep_reason = Some(reason);
         Action::WaitPollInterval
     }
 
@@ -524,7 +524,7 @@ impl DataDirLifecycle {
                 return self.trust_files(local);
             }
             (RedundancyCheckPhase::Waiting, Event::Done)
-                if local.has_failed_engine || now < self.verification_retry.due =>
+                if local.has_failed_engine || now < self.verification_retry.next_attempt_at =>
             {
                 (RedundancyCheckPhase::Waiting, Action::WaitPollInterval)
             }
@@ -538,7 +538,7 @@ impl DataDirLifecycle {
                 (RedundancyCheckPhase::Waiting, Action::WaitPollInterval)
             }
             (RedundancyCheckPhase::Verifying, Event::Verified(Ok(stores))) => {
-                self.verified = stores;
+                self.verified_stores = stores;
                 (RedundancyCheckPhase::Confirming, Action::Survey)
             }
             (RedundancyCheckPhase::Verifying, Event::Verified(Err(_))) => {
@@ -548,7 +548,7 @@ impl DataDirLifecycle {
             }
             (RedundancyCheckPhase::Confirming, Event::Surveyed(survey)) => {
                 if survey.is_refill_complete(local.is_short_of_space)
-                    && survey.ensure_all_verified(&self.verified).is_ok()
+                    && survey.ensure_all_verified(&self.verified_stores).is_ok()
                 {
                     return self.remove_quarantined(&survey, local);
                 }
@@ -573,13 +573,13 @@ impl DataDirLifecycle {
         Action::RemoveQuarantined(FilePermit(RemoveQuarantined { cluster: survey.cluster }))
     }
 
-    /// Keeps any remaining quarantined files until an administrator deletes them, and reports `why`.
-    fn keep_quarantined(&mut self, why: &str, local: &DataDirStatus) -> Action {
+    /// Keeps any remaining quarantined files until an administrator deletes them, and reports `reason`.
+    fn keep_quarantined(&mut self, reason: &str, local: &DataDirStatus) -> Action {
         if !local.has_quarantined_files {
             return self.trust_files(local);
         }
-        log::warn!(why, "the files that were set aside stay until an administrator removes them");
-        (self.state, self.keep_reason) = (DataDirState::KeepingQuarantined, Some(why.into()));
+        log::warn!(reason, "the files that were set aside stay until an administrator removes them");
+        (self.state, self.keep_reason) = (DataDirState::KeepingQuarantined, Some(reason.into()));
         Action::WaitPollInterval
     }
 }

@@ -32,7 +32,7 @@ impl ClusterSurvey {
     /// Builds the survey of `cluster` from a health diagnosis, from the viewpoint of the store `own`.
     pub fn new(diagnosis: &Diagnosis, cluster: ClusterId, own: StoreId) -> ClusterSurvey {
         let needed_reason = match diagnosis.stop_blockers(&own.to_string()) {
-            Some(obstacles) => obstacles.into_iter().next(),
+            Some(blockers) => blockers.into_iter().next(),
             None => Some("the cluster does not know this node".into()),
         };
         let unreported = diagnosis.stores_without_disk_report().find(|store| *store != own);
@@ -50,16 +50,16 @@ impl ClusterSurvey {
         }
     }
 
-    /// Returns an incomplete survey for a poll that reached no node, with the reason `why`.
-    pub fn incomplete(why: String) -> ClusterSurvey {
-        ClusterSurvey { incomplete_reason: Some(why), ..ClusterSurvey::default() }
+    /// Returns an incomplete survey for a poll that reached no node, with the given `reason`.
+    pub fn incomplete(reason: String) -> ClusterSurvey {
+        ClusterSurvey { incomplete_reason: Some(reason), ..ClusterSurvey::default() }
     }
 
     /// Checks that all shards and Prophet keep a quorum without this node, and that no other store needs a value from
     /// it. The error explains why not.
     pub(super) fn can_spare_node(&self) -> Result<(), String> {
-        if let Some(obstacle) = self.incomplete_reason.as_ref().or(self.needed_reason.as_ref()) {
-            return Err(obstacle.clone());
+        if let Some(reason) = self.incomplete_reason.as_ref().or(self.needed_reason.as_ref()) {
+            return Err(reason.clone());
         }
         if let Some(other) =
             self.other_disks.iter().find(|other| other.is_quarantine_pending || other.corrupt_values > 0)
@@ -84,8 +84,8 @@ impl ClusterSurvey {
     /// Checks that every store that this survey considers healthy is in `verified`, the stores that have read all their
     /// data. That check skips stores that are down when it starts, and such a store may have returned since.
     pub(super) fn ensure_all_verified(&self, verified: &BTreeSet<StoreId>) -> Result<(), String> {
-        let mut sound = self.other_disks.iter().filter(|other| other.corrupt_file.is_none());
-        match sound.find(|other| !verified.contains(&other.store)) {
+        let mut healthy = self.other_disks.iter().filter(|other| other.corrupt_file.is_none());
+        match healthy.find(|other| !verified.contains(&other.store)) {
             Some(other) => Err(format!("{} has not read all its data", other.store)),
             None => Ok(()),
         }

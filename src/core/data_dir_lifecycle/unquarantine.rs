@@ -47,7 +47,7 @@ impl UnquarantineEvidence {
         if self.peer_responses.is_empty() {
             return Some("these files have no addresses of other nodes, so none can be asked".into());
         }
-        let (name, _) = self.peer_responses.iter().find(|(_, testimony)| *testimony == PeerResponse::Unreachable)?;
+        let (name, _) = self.peer_responses.iter().find(|(_, response)| *response == PeerResponse::Unreachable)?;
         Some(format!(
             "{name} does not answer, and may know of a recovery. Start it; or if no `ctl recover --yes` has run since the \
              files were set aside, add `--stopped {name}`"
@@ -55,11 +55,11 @@ impl UnquarantineEvidence {
     }
 
     /// Returns the reason why the quarantined files may lack some of the store's writes.
-    pub(super) fn objection_to_files(&self) -> Option<String> {
-        let (name, _) = self.peer_responses.iter().find(|(_, testimony)| match *testimony {
+    pub(super) fn reason_files_may_be_stale(&self) -> Option<String> {
+        let (name, _) = self.peer_responses.iter().find(|(_, response)| match *response {
             PeerResponse::Unreachable | PeerResponse::Pending => true,
             PeerResponse::Stopped => false,
-            PeerResponse::LastVersion(heard) => heard.is_some_and(|heard| !contains_version(&self.versions, heard)),
+            PeerResponse::LastVersion(version) => version.is_some_and(|version| !contains_version(&self.versions, version)),
         })?;
         Some(format!("{name} does not confirm that these files have all writes: they may be an old copy"))
     }

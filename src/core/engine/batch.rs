@@ -189,10 +189,10 @@ impl Batch {
     /// Writes a row, or deletes it if `value` is `None`.
     pub(crate) fn write(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
         let is_long = table == Table::Data && value.as_ref().is_some_and(|value| value.len() >= ROW_BYTES_MIN);
-        let place = self.record_change(table, Key::new(key), value);
+        let index = self.record_change(table, Key::new(key), value);
         if let Some(command) = self.command_end.filter(|_| is_long) {
             self.reference_hints
-                .push((place, EntryPosition { bytes_after: command.bytes_after + self.bytes_after_part, ..command }));
+                .push((index, EntryPosition { bytes_after: command.bytes_after + self.bytes_after_part, ..command }));
         }
     }
 
@@ -260,9 +260,9 @@ impl Batch {
         }
         self.bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
         self.urgency = SyncUrgency::Now;
-        let (place, before) = self.changes.entry(table).or_default().insert(key, value);
-        self.undo.extend(self.before_undo_scope.map(|_| (table, place, before)));
-        place
+        let (index, replaced) = self.changes.entry(table).or_default().insert(key, value);
+        self.undo.extend(self.before_undo_scope.map(|_| (table, index, replaced)));
+        index
     }
 
     /// Begins an undo scope, whose changes can be rolled back. Until the scope ends, [`Self::must_sync`] considers only
@@ -290,8 +290,8 @@ impl Batch {
     /// Rolls back the changes made since `to`, which must be a [`Self::savepoint`] of the current undo scope.
     pub(crate) fn roll_back(&mut self, to: Savepoint) {
         (self.bytes, self.urgency) = (to.bytes, to.urgency);
-        for (table, place, before) in self.undo.drain(to.changes..).rev() {
-            self.changes.entry(table).or_default().restore(place, before);
+        for (table, index, replaced) in self.undo.drain(to.changes..).rev() {
+            self.changes.entry(table).or_default().restore(index, replaced);
         }
         self.changes.retain(|_, changes| changes.len() > 0);
     }
@@ -324,23 +324,23 @@ impl Batch {
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<'_, T>, EngineError> {
         let changes = self.changes.get(&table).map(|changes| changes.range((Bound::Included(start), end_bound(end))));
-        let mut ours = changes.into_iter().flatten().peekable();
-        let mut theirs = self.view.scan_raw::<T>(Order::Ascending, table, start, end)?.peekable();
+        let mut batch_rows = changes.into_iter().flatten().peekable();
+        let mut view_rows = self.view.scan_raw::<T>(Order::Ascending, table, start, end)?.peekable();
         let stored = std::iter::from_fn(move || {
             loop {
-                let is_ours = match (ours.peek(), theirs.peek().map(key_of)) {
-                    (Some((own, _)), Some(Some(key))) if own[..] == *key => {
-                        theirs.next();
+                let is_batch_next = match (batch_rows.peek(), view_rows.peek().map(key_of)) {
+                    (Some((batch_key, _)), Some(Some(key))) if batch_key[..] == *key => {
+                        view_rows.next();
                         true
                     }
-                    (Some((own, _)), Some(Some(key))) => own[..] < *key,
+                    (Some((batch_key, _)), Some(Some(key))) => batch_key[..] < *key,
                     (Some(_), None) => true,
                     _ => false,
                 };
-                if !is_ours {
-                    return theirs.next();
+                if !is_batch_next {
+                    return view_rows.next();
                 }
-                if let Some((key, Some(value))) = ours.next() {
+                if let Some((key, Some(value))) = batch_rows.next() {
                     return Some(Ok((key.to_vec(), value.clone().into())));
                 }
             }

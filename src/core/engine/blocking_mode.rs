@@ -43,8 +43,8 @@ impl BlockingMode {
     #[inline]
     pub(super) fn for_table(table: Table) -> BlockingMode {
         match (table, BLOCKING_MODE.get()) {
-            (Table::Data | Table::Stage | Table::Headers, patience)
-            | (Table::Log, patience @ BlockingMode::NonBlocking) => patience,
+            (Table::Data | Table::Stage | Table::Headers, mode)
+            | (Table::Log, mode @ BlockingMode::NonBlocking) => mode,
             _ => BlockingMode::Blocking,
         }
     }
@@ -52,8 +52,8 @@ impl BlockingMode {
     /// Handles a cache miss. Returns `Ok` if the read may block on the disk, and [`EngineError::NotCached`] otherwise.
     #[cold]
     pub(super) fn ensure_may_block(miss: CacheMiss) -> Result<(), EngineError> {
-        let patience = BlockingMode::for_table(miss.table);
-        invariant!(patience != BlockingMode::Unspecified, "a turn waits for the disk at {miss:?}");
-        if patience == BlockingMode::NonBlocking { Err(EngineError::NotCached(Box::new(miss))) } else { Ok(()) }
+        let mode = BlockingMode::for_table(miss.table);
+        invariant!(mode != BlockingMode::Unspecified, "a turn waits for the disk at {miss:?}");
+        if mode == BlockingMode::NonBlocking { Err(EngineError::NotCached(Box::new(miss))) } else { Ok(()) }
     }
 }

@@ -98,14 +98,14 @@ impl EngineError {
         }
     }
 
-    pub(super) fn corruption(why: impl std::fmt::Display) -> Self {
-        Self::io(&ReadFault::WrongBytes.error(why.to_string()))
+    pub(super) fn corruption(message: impl std::fmt::Display) -> Self {
+        Self::io(&ReadFault::WrongBytes.error(message.to_string()))
     }
 
     /// Rewrites the message of a disk error with `text`, preserving the kind of error.
     pub(super) fn map_message(self, text: impl FnOnce(String) -> String) -> Self {
         match self {
-            Self::Disk(why) => Self::Disk(text(why)),
+            Self::Disk(message) => Self::Disk(text(message)),
             Self::CorruptFile(fault, read) => {
                 Self::CorruptFile(fault, FailedRead { message: text(read.message), ..read })
             }

@@ -86,7 +86,7 @@ impl Gaps {
         let gaps = &self.known[self.overlapping_indices(start, end)];
         let mut parts = (0..=gaps.len()).map(move |nth| {
             let start = gaps[..nth].last().map_or(start, |before| &before.range.end);
-            (start, gaps.get(nth).map(|behind| &behind.range.start[..]))
+            (start, gaps.get(nth).map(|after| &after.range.start[..]))
         });
         std::iter::from_fn(move || order.next(&mut parts)).filter_map(move |(start, gap_start)| {
             probe!(Reads, gap_start.is_some(), "a scan seeks past deleted keys that remember write ids");
@@ -112,12 +112,12 @@ impl Gaps {
 
     /// Removes `key` from the gap that contains it, if any, by splitting that gap.
     fn exclude_key(&mut self, key: &[u8]) {
-        let place = self.known.partition_point(|gap| *gap.range.end <= *key);
-        let Some(gap) = self.known.get(place).filter(|gap| gap.range.contains(key)).cloned() else { return };
+        let index = self.known.partition_point(|gap| *gap.range.end <= *key);
+        let Some(gap) = self.known.get(index).filter(|gap| gap.range.contains(key)).cloned() else { return };
         probe!(Reads, "a key is written again among deleted keys that scans seek past");
         let parts = gap.range.subtract(vec![KeyRange::of_key(key)]);
         let parts = parts.into_iter().map(|range| Arc::new(Gap { range, last_report: gap.last_report }));
-        Arc::make_mut(&mut self.known).splice(place..=place, parts);
+        Arc::make_mut(&mut self.known).splice(index..=index, parts);
         self.evict_oldest();
     }
 
@@ -125,7 +125,7 @@ impl Gaps {
     fn evict_oldest(&mut self) {
         while self.known.len() > GAPS_MAX.get() {
             let oldest =
-                (0..self.known.len()).min_by_key(|place| self.known[*place].last_report).expect("there are some");
+                (0..self.known.len()).min_by_key(|index| self.known[*index].last_report).expect("there are some");
             Arc::make_mut(&mut self.known).remove(oldest);
         }
     }
@@ -138,15 +138,15 @@ impl Gaps {
         // view. The next scan will report the gap again.
         for GapReport(range, _) in reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables)) {
             let unknown = range.subtract(self.overlapping(&range.start, &range.end).cloned().collect());
-            let places = self.overlapping_indices(&range.start, &range.end);
-            let mut whole = range;
-            for gap in &self.known[places.clone()] {
-                whole.start = whole.start.min(gap.range.start.clone());
-                whole.end = whole.end.max(gap.range.end.clone());
+            let indices = self.overlapping_indices(&range.start, &range.end);
+            let mut merged = range;
+            for gap in &self.known[indices.clone()] {
+                merged.start = merged.start.min(gap.range.start.clone());
+                merged.end = merged.end.max(gap.range.end.clone());
             }
             self.reports_applied += 1;
             Arc::make_mut(&mut self.known)
-                .splice(places, [Arc::new(Gap { range: whole, last_report: self.reports_applied })]);
+                .splice(indices, [Arc::new(Gap { range: merged, last_report: self.reports_applied })]);
             for KeyRange { start, end } in &unknown {
                 self.exclude_written_keys(layers, (Bound::Included(start), end_bound(end)));
             }
@@ -179,8 +179,8 @@ pub(crate) struct GapFinder<'a> {
     tables: &'a Arc<FlushedTables>,
     order: Order,
     /// The scan position just past the last row that was not hollow, or the position at which the scan began.
-    from: Vec<u8>,
-    /// The first hollow key seen since `from`. `last_hollow_key` is the latest one, and `hollow_rows` is their count.
+    scan_position: Vec<u8>,
+    /// The first hollow key seen since `scan_position`. `last_hollow_key` is the latest one, and `hollow_rows` is their count.
     first_hollow_key: Vec<u8>,
     last_hollow_key: Vec<u8>,
     hollow_rows: usize,
@@ -193,12 +193,12 @@ impl<'a> GapFinder<'a> {
         order: Order,
         range: [&[u8]; 2],
     ) -> GapFinder<'a> {
-        let from = range[usize::from(order == Order::Descending)].to_vec();
+        let scan_position = range[usize::from(order == Order::Descending)].to_vec();
         GapFinder {
             gaps,
             tables,
             order,
-            from,
+            scan_position,
             first_hollow_key: Vec::new(),
             last_hollow_key: Vec::new(),
             hollow_rows: 0,
@@ -217,9 +217,9 @@ impl<'a> GapFinder<'a> {
             return;
         }
         self.report();
-        key.clone_into(&mut self.from);
+        key.clone_into(&mut self.scan_position);
         if self.order == Order::Ascending {
-            self.from.push(0);
+            self.scan_position.push(0);
         }
     }
 
@@ -234,16 +234,16 @@ impl<'a> GapFinder<'a> {
         let gaps = self.gaps;
         let range = match self.order {
             Order::Ascending => {
-                let skipped = gaps.overlapping(&self.from, &self.first_hollow_key).next();
-                let start = skipped.map_or(&self.first_hollow_key, |gap| (&gap.start).max(&self.from));
+                let skipped = gaps.overlapping(&self.scan_position, &self.first_hollow_key).next();
+                let start = skipped.map_or(&self.first_hollow_key, |gap| (&gap.start).max(&self.scan_position));
                 KeyRange { start: start.clone(), end: KeyRange::of_key(&self.last_hollow_key).end }
             }
             Order::Descending => {
-                let own_end = KeyRange::of_key(&self.first_hollow_key).end;
-                let skipped = gaps.overlapping(&own_end, &self.from).next_back();
+                let hollow_end = KeyRange::of_key(&self.first_hollow_key).end;
+                let skipped = gaps.overlapping(&hollow_end, &self.scan_position).next_back();
                 let within =
-                    |gap: &KeyRange| if self.from.is_empty() { &gap.end } else { (&gap.end).min(&self.from) }.clone();
-                KeyRange { start: self.last_hollow_key.clone(), end: skipped.map_or(own_end, within) }
+                    |gap: &KeyRange| if self.scan_position.is_empty() { &gap.end } else { (&gap.end).min(&self.scan_position) }.clone();
+                KeyRange { start: self.last_hollow_key.clone(), end: skipped.map_or(hollow_end, within) }
             }
         };
         let mut reports = gaps.reports();

@@ -72,11 +72,11 @@ pub(super) fn read_with_header<T: FromStored>(
     key: &[u8],
     stored: impl Fn(Table, &[u8]) -> Result<Option<Bytes>, EngineError>,
 ) -> Result<Option<T>, EngineError> {
-    let Some(head) = stored(Table::Headers, key)? else { return Ok(None) };
-    let damaged = || EngineError::CorruptRow("the newer head of a row does not fit its value".into());
-    let head = HeaderUpdate::parse(&head).ok_or_else(damaged)?;
-    if let Some(row) = head.summary().and_then(T::from_summary) {
+    let Some(header) = stored(Table::Headers, key)? else { return Ok(None) };
+    let corruption_error = || EngineError::CorruptRow("the newer head of a row does not fit its value".into());
+    let header = HeaderUpdate::parse(&header).ok_or_else(corruption_error)?;
+    if let Some(row) = header.summary().and_then(T::from_summary) {
         return Ok(Some(row));
     }
-    Ok(Some(stored(Table::Data, key)?.and_then(|row| head.join(&row)).ok_or_else(damaged)?.into()))
+    Ok(Some(stored(Table::Data, key)?.and_then(|row| header.join(&row)).ok_or_else(corruption_error)?.into()))
 }

@@ -93,15 +93,15 @@ impl Prefetcher {
         }
         let table = if table == Table::Headers { Table::Data } else { table };
         let mut pointers = Vec::new();
-        let mut pointed = 0;
+        let mut value_log_bytes = 0;
         let mut bytes = 0;
         for row in self.0.clone().scan::<ValueOrPointer>(table, start, end, order)?.take(rows_max.saturating_add(1)) {
             let (key, row) = row?;
             let value_bytes = match row {
                 ValueOrPointer::Value(value) => value.len(),
                 ValueOrPointer::Pointer(pointer) => {
-                    if pointed <= bytes_max && self.needs_value(&key, &pointer, depth)? {
-                        pointed += pointer.bytes as usize;
+                    if value_log_bytes <= bytes_max && self.needs_value(&key, &pointer, depth)? {
+                        value_log_bytes += pointer.bytes as usize;
                         pointers.push(pointer);
                     }
                     pointer.bytes as usize
@@ -127,13 +127,13 @@ impl Prefetcher {
     }
 
     fn needs_value(&self, key: &[u8], pointer: &ValuePointer, depth: PrefetchDepth) -> Result<bool, EngineError> {
-        let newer_head =
+        let newer_header =
             if self.0.header_count > Some(0) { self.0.btree_table(Table::Headers).get(key)? } else { None };
-        let outline = match newer_head {
-            Some(head) => HeaderUpdate::parse(head.value()).and_then(|head| head.summary()),
+        let summary = match newer_header {
+            Some(header) => HeaderUpdate::parse(header.value()).and_then(|header| header.summary()),
             None => Some(pointer.summary()),
         };
-        Ok(depth == PrefetchDepth::Value || outline.is_none_or(|outline| outline.prefix[0] > SHORT_HEADER_FLAGS_MAX))
+        Ok(depth == PrefetchDepth::Value || summary.is_none_or(|summary| summary.prefix[0] > SHORT_HEADER_FLAGS_MAX))
     }
 
     fn prefetch_values(&self, pointers: &[ValuePointer]) -> Result<(), EngineError> {

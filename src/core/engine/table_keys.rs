@@ -15,8 +15,8 @@ pub(crate) fn group_key_array(shard: ShardId) -> [u8; 8] {
 
 /// Decodes the shard id at the start of a key built by [`group_key`] or [`log_key`].
 pub fn shard_of(key: &[u8]) -> Result<ShardId, EngineError> {
-    let damaged = || EngineError::CorruptRow(format!("the key {key:?} does not begin with a shard"));
-    key.first_chunk().map(|shard| ShardId(u64::from_be_bytes(*shard))).ok_or_else(damaged)
+    let corruption_error = || EngineError::CorruptRow(format!("the key {key:?} does not begin with a shard"));
+    key.first_chunk().map(|shard| ShardId(u64::from_be_bytes(*shard))).ok_or_else(corruption_error)
 }
 
 /// Returns the key of a raft entry in the `Log` table. The entries of a group are adjacent and sorted by index.

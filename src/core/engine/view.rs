@@ -42,8 +42,8 @@ struct ViewInner {
 
 impl View {
     pub(super) fn new(tables: Arc<FlushedTables>, layers: Vec<Arc<Layer>>, gaps: Gaps) -> View {
-        let has_heads = |layer: &Arc<Layer>| layer.get(&Table::Headers).is_some_and(|heads| heads.len() > 0);
-        let may_have_headers = tables.header_count > Some(0) || layers.iter().any(has_heads);
+        let has_headers = |layer: &Arc<Layer>| layer.get(&Table::Headers).is_some_and(|headers| headers.len() > 0);
+        let may_have_headers = tables.header_count > Some(0) || layers.iter().any(has_headers);
         View(Arc::new(ViewInner { tables, layers, may_have_headers, gaps }))
     }
 
@@ -221,8 +221,8 @@ impl View {
         table: Table,
         rows: I,
     ) -> impl Iterator<Item = I::Item> + use<T, I> {
-        let with_heads = self.0.may_have_headers.then(|| self.clone());
-        rows.inspect(|_| ROWS_SCANNED.set(ROWS_SCANNED.get() + 1)).map(move |row| match (&with_heads, row) {
+        let view_with_headers = self.0.may_have_headers.then(|| self.clone());
+        rows.inspect(|_| ROWS_SCANNED.set(ROWS_SCANNED.get() + 1)).map(move |row| match (&view_with_headers, row) {
             (Some(view), Ok((key, row))) => {
                 view.get_with_header(table, &key).map(|joined| (key, joined.unwrap_or(row)))
             }

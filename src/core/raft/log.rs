@@ -43,7 +43,7 @@ pub(super) struct Log {
     /// The entries that are not applied yet.
     unapplied_entries: VecDeque<Entry>,
     /// Applied entries that were read back from disk. They are held only while raft-rs builds a message from them.
-    read: VecDeque<Entry>,
+    fetched_entries: VecDeque<Entry>,
     /// The deduplicated requests of raft-rs for entries that must be read from disk.
     fetch_requests: RefCell<Vec<FetchRequest>>,
 }
@@ -117,7 +117,7 @@ impl Log {
             last_term: entry_metas.back().map_or(0, |entry| entry.term),
             entry_metas,
             unapplied_entries,
-            read: VecDeque::new(),
+            fetched_entries: VecDeque::new(),
             fetch_requests: RefCell::default(),
         })
     }
@@ -241,36 +241,36 @@ impl Log {
     }
 
     /// Requeues a request from [`Self::take_fetch_requests`] that was not served, at the front of the queue.
-    pub fn requeue_fetch(&mut self, wanted: FetchRequest) {
+    pub fn requeue_fetch(&mut self, request: FetchRequest) {
         let all = self.fetch_requests.get_mut();
-        all.retain(|other| !other.is_duplicate_of(&wanted));
-        all.insert(0, wanted);
+        all.retain(|other| !other.is_duplicate_of(&request));
+        all.insert(0, request);
     }
 
     /// Reads about `bytes_max` bytes of the requested entries into memory, replacing any that were read earlier.
-    pub fn read(&mut self, wanted: &FetchRequest, bytes_max: u64, view: &View) -> Result<(), EngineError> {
+    pub fn read(&mut self, request: &FetchRequest, bytes_max: u64, view: &View) -> Result<(), EngineError> {
         probe!(Raft, "a leader reads old entries from disk for a follower");
-        self.read.clear();
+        self.fetched_entries.clear();
         let mut bytes = 0;
         // If the entries have been compacted in the meantime, raft-rs finds out when it retries.
-        for entry in entries_from(self.shard, wanted.from.max(self.truncated + 1), view)? {
+        for entry in entries_from(self.shard, request.from.max(self.truncated + 1), view)? {
             let entry = match entry {
                 // Stop at the first uncached entry. The rest is requested once the follower acknowledges these.
-                Err(EngineError::NotCached(_)) if !self.read.is_empty() => break,
+                Err(EngineError::NotCached(_)) if !self.fetched_entries.is_empty() => break,
                 entry => entry?,
             };
             bytes += u64::from(entry.compute_size());
-            if bytes > bytes_max && !self.read.is_empty() {
+            if bytes > bytes_max && !self.fetched_entries.is_empty() {
                 break;
             }
-            self.read.push_back(entry);
+            self.fetched_entries.push_back(entry);
         }
         Ok(())
     }
 
     /// Frees the entries that were read back from disk.
     pub fn clear_fetched(&mut self) {
-        self.read = VecDeque::new();
+        self.fetched_entries = VecDeque::new();
     }
 
     /// Returns whether the committed entries among `entries` have the same terms as those in the log.
@@ -412,12 +412,12 @@ impl Storage for Log {
         let has_first = |run: &&VecDeque<Entry>| {
             run.front().is_some_and(|first| (first.index..first.index + run.len() as u64).contains(&low))
         };
-        let Some(run) = [&self.unapplied_entries, &self.read].into_iter().find(has_first) else {
+        let Some(run) = [&self.unapplied_entries, &self.fetched_entries].into_iter().find(has_first) else {
             assert!(context.can_async(), "{}: entry {low} is not applied, and not in memory", self.shard);
-            let question = FetchRequest { from: low, context };
-            let mut wanted = self.fetch_requests.borrow_mut();
-            if !wanted.iter().any(|known| known.is_duplicate_of(&question)) {
-                wanted.push(question);
+            let request = FetchRequest { from: low, context };
+            let mut requests = self.fetch_requests.borrow_mut();
+            if !requests.iter().any(|known| known.is_duplicate_of(&request)) {
+                requests.push(request);
             }
             return Err(Error::Store(StorageError::LogTemporarilyUnavailable));
         };

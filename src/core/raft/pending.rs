@@ -92,7 +92,7 @@ pub(super) struct Reads {
     /// Confirmed reads that are waiting for their rows to be read from disk.
     pub parked: BTreeSet<Token>,
     /// In-flight direct confirmation rounds, oldest first.
-    direct: Vec<DirectRound>,
+    direct_rounds: Vec<DirectRound>,
     /// Whether reads may be confirmed directly between stores, bypassing raft-rs.
     pub allows_direct: bool,
     /// Whether direct confirmation has failed for some of the queued reads, so that they need a ReadIndex round.
@@ -112,16 +112,16 @@ impl Reads {
     pub fn start_direct_round(&mut self, start_tick: u64) -> u64 {
         self.round_counter += 1;
         let tokens = std::mem::take(&mut self.queued);
-        self.direct.push(DirectRound { number: self.round_counter, start_tick, tokens, confirmed_by: SmallVec::new() });
+        self.direct_rounds.push(DirectRound { number: self.round_counter, start_tick, tokens, confirmed_by: SmallVec::new() });
         self.round_counter
     }
 
-    pub fn direct(&mut self, number: u64) -> Option<&mut DirectRound> {
-        self.direct.iter_mut().find(|round| round.number == number)
+    pub fn direct_round_mut(&mut self, number: u64) -> Option<&mut DirectRound> {
+        self.direct_rounds.iter_mut().find(|round| round.number == number)
     }
 
     pub fn confirm_directly(&mut self, number: u64, index: u64, now: Instant) {
-        for round in self.direct.extract_if(.., |round| round.number == number) {
+        for round in self.direct_rounds.extract_if(.., |round| round.number == number) {
             match self.confirmed.entry(index) {
                 Entry::Vacant(new) => drop(new.insert((now, round.tokens))),
                 Entry::Occupied(known) => known.into_mut().1.extend(round.tokens),
@@ -133,7 +133,7 @@ impl Reads {
     /// whether any read was requeued.
     pub fn fall_back(&mut self, mut is_over: impl FnMut(&DirectRound) -> bool) -> bool {
         let before = self.queued.len();
-        self.queued.extend(self.direct.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
+        self.queued.extend(self.direct_rounds.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
         self.has_fallen_back |= self.queued.len() > before;
         self.queued.len() > before
     }
@@ -146,14 +146,14 @@ impl Reads {
     }
 
     /// Returns the number of reads in direct confirmation rounds.
-    pub fn len_direct(&self) -> usize {
-        self.direct.iter().map(|round| round.tokens.len()).sum()
+    pub fn direct_read_count(&self) -> usize {
+        self.direct_rounds.iter().map(|round| round.tokens.len()).sum()
     }
 
     pub fn len(&self) -> usize {
         self.queued.len()
             + self.parked.len()
-            + self.len_direct()
+            + self.direct_read_count()
             + self.in_flight.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
             + self.confirmed.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
     }
@@ -187,7 +187,7 @@ impl Reads {
         let (words, rest) = context.as_chunks::<8>();
         let words: Vec<_> = words.iter().map(|word| u64::from_be_bytes(*word)).collect();
         match words[..] {
-            [by, of, _, at] if rest.is_empty() && (by, of) == (replica, incarnation) => Some(Instant(at)),
+            [round_replica, round_incarnation, _, at] if rest.is_empty() && (round_replica, round_incarnation) == (replica, incarnation) => Some(Instant(at)),
             _ => None,
         }
     }
@@ -238,12 +238,12 @@ impl Reads {
 
     /// Removes and returns the confirmed reads whose read index is at most `applied`.
     pub fn take_ready(&mut self, applied: u64) -> Vec<Token> {
-        let mut due = Vec::new();
+        let mut ready = Vec::new();
         while let Some(first) = self.confirmed.first_entry().filter(|first| *first.key() <= applied) {
             let (_, tokens) = first.remove();
-            if due.is_empty() { due = tokens } else { due.extend(tokens) }
+            if ready.is_empty() { ready = tokens } else { ready.extend(tokens) }
         }
-        due
+        ready
     }
 
     /// Removes all pending reads and returns their tokens, so that the caller can reject them.
@@ -256,8 +256,8 @@ impl Reads {
     pub fn abort_all_but_direct(&mut self) -> Vec<Token> {
         self.has_fallen_back = false;
         let queued = std::mem::take(&mut self.queued).into_iter();
-        let asked = std::mem::take(&mut self.in_flight).into_values().flat_map(|(_, tokens)| tokens);
+        let in_flight = std::mem::take(&mut self.in_flight).into_values().flat_map(|(_, tokens)| tokens);
         let confirmed = std::mem::take(&mut self.confirmed).into_values().flat_map(|(_, tokens)| tokens);
-        queued.chain(asked).chain(confirmed).chain(std::mem::take(&mut self.parked)).collect()
+        queued.chain(in_flight).chain(confirmed).chain(std::mem::take(&mut self.parked)).collect()
     }
 }

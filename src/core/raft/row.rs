@@ -63,7 +63,7 @@ impl ApplyState {
 
     /// Returns the initial state of a replica in a new group whose members are `peers`.
     pub fn initial(replica: ReplicaId, peers: &[Peer], machine: Vec<u8>) -> ApplyState {
-        let of = |role| peers.iter().filter(|peer| peer.role == role).map(|peer| peer.replica.0).collect();
+        let ids_with_role = |role| peers.iter().filter(|peer| peer.role == role).map(|peer| peer.replica.0).collect();
         ApplyState {
             replica,
             first_conf_ver: 0,
@@ -72,8 +72,8 @@ impl ApplyState {
             rolling_hash: 0,
             truncated: INITIAL_LOG_INDEX,
             truncated_term: INITIAL_LOG_INDEX,
-            voters: of(PeerRole::Voter),
-            learners: of(PeerRole::Learner),
+            voters: ids_with_role(PeerRole::Voter),
+            learners: ids_with_role(PeerRole::Learner),
             machine: machine.into(),
         }
     }

@@ -50,15 +50,15 @@ impl Engine {
     #[allow(clippy::result_large_err, reason = "the error is the argument itself")]
     pub fn stage(&self, batch: Batch) -> Result<u64, Batch> {
         let mut wal = self.wal();
-        let Some(journal) = wal.idle_file().filter(|journal| self.fits_in_segment(journal, &batch)) else {
+        let Some(file) = wal.idle_file().filter(|file| self.fits_in_segment(file, &batch)) else {
             return Err(batch);
         };
         // Drop the batch's view here, so that the newest memtable layer can be updated in place.
         let (changes, hints) = batch.into_changes();
         let references = self.memtable().references(hints, &changes);
-        journal.append(&changes, &references);
+        file.append(&changes, &references);
         self.memtable().add(changes);
-        Ok(journal.last_position().number.0)
+        Ok(file.last_position().number.0)
     }
 
     /// Returns whether any staged batches have not yet been written to the WAL file.
@@ -92,10 +92,10 @@ impl Engine {
     /// Returns whether `batch` fits in the active WAL segment, by both bytes and rows.
     fn fits_in_segment(&self, wal: &WalFile, batch: &Batch) -> bool {
         let bytes = record::encoded_len(batch.changes());
-        let memory = self.memtable();
+        let memtable = self.memtable();
         wal.has_space(bytes)
-            && memory.bytes() + bytes <= wal.segment_limit()
-            && memory.weighted_rows() + memory.weighted_rows_of(batch.changes()) <= self.0.sizes.segment_rows
+            && memtable.bytes() + bytes <= wal.segment_limit()
+            && memtable.weighted_rows() + memtable.weighted_rows_of(batch.changes()) <= self.0.sizes.segment_rows
     }
 
     /// Closes the active WAL segment before it is full, so that the next flush writes all rows in the memtable. Blocks
@@ -162,15 +162,15 @@ impl Engine {
         &self,
         wal: &mut WalFile,
         later: impl IntoIterator<Item = &'a Layer>,
-        occasion: CheckpointReason,
+        reason: CheckpointReason,
     ) -> Result<(), EngineError> {
         let mut tree = self.tree();
         let layers = self.memtable().layers();
-        let mark = wal.checkpoint_position();
+        let position = wal.checkpoint_position();
         let layers = layers.iter().map(|layer| &**layer).chain(later.into_iter().map(|layer| -> &Layer { layer }));
         // Record the error before unlocking the tree. Otherwise a flush could continue on a tree in a failed state.
-        tree.checkpoint(layers, mark, occasion).inspect_err(|error| self.record_fatal_error(error))?;
-        wal.reset(mark).map_err(EngineError::disk).inspect_err(|error| self.record_fatal_error(error))?;
+        tree.checkpoint(layers, position, reason).inspect_err(|error| self.record_fatal_error(error))?;
+        wal.reset(position).map_err(EngineError::disk).inspect_err(|error| self.record_fatal_error(error))?;
         *self.memtable() = Memtable::new(tree.tables().clone());
         tree.release().inspect_err(|error| self.record_fatal_error(error))
     }

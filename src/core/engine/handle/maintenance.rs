@@ -50,11 +50,11 @@ impl Engine {
     pub fn flush(&self) -> Result<bool, EngineError> {
         self.with_tree(|tree| {
             let frozen = self.memtable().frozen();
-            if let Some((layers, mark)) = frozen.filter(|_| !tree.is_flushing()) {
+            if let Some((layers, position)) = frozen.filter(|_| !tree.is_flushing()) {
                 // The segment may hold extra rows, because its limit was raised while the disk had more free space. Cap
                 // the rows that go to the B-tree, since each may need a new page.
                 let is_too_large = self.memtable().frozen_rows() > 2 * self.0.sizes.segment_rows;
-                tree.begin_flush(&layers, mark, if is_too_large { self.0.sizes.segment_rows } else { usize::MAX });
+                tree.begin_flush(&layers, position, if is_too_large { self.0.sizes.segment_rows } else { usize::MAX });
             }
             // The flush that just finished may have only moved deferred rows or collected garbage, in which case the
             // full WAL segment is still waiting.
@@ -65,12 +65,12 @@ impl Engine {
     /// Performs the next step of the flush in progress, if there is one. Returns whether more steps remain.
     fn flush_step(&self, tree: &mut Tree) -> Result<bool, EngineError> {
         let Some(FlushProgress { has_batches, fraction_done }) = tree.flush_step()? else { return Ok(false) };
-        let Some(share_done) = fraction_done else {
+        let Some(fraction_done) = fraction_done else {
             self.memtable().install_flushed(tree.tables().clone(), has_batches);
             return tree.release().map(|()| false);
         };
         if has_batches {
-            self.memtable().set_flush_progress(share_done);
+            self.memtable().set_flush_progress(fraction_done);
         }
         Ok(true)
     }
@@ -179,29 +179,29 @@ impl Engine {
         Ok(found)
     }
 
-    /// Performs one step of `shrinking` on this engine's file, located at `path`, and returns the updated job. Does
+    /// Performs one step of `job` on this engine's file, located at `path`, and returns the updated job. Does
     /// nothing while [`Self::must_flush`] is true.
-    pub fn shrink(&self, disk: &dyn Disk, path: &Path, mut shrinking: ShrinkJob) -> Result<ShrinkJob, EngineError> {
+    pub fn shrink(&self, disk: &dyn Disk, path: &Path, mut job: ShrinkJob) -> Result<ShrinkJob, EngineError> {
         self.check()?;
         if self.must_flush() {
-            return Ok(shrinking);
+            return Ok(job);
         }
-        if shrinking.needs_segment_closed() {
+        if job.needs_segment_closed() {
             self.close_segment()?;
-            shrinking.on_segment_closed();
-            return Ok(shrinking);
+            job.on_segment_closed();
+            return Ok(job);
         }
         self.with_tree(|tree| {
             if tree.is_flushing() {
                 return self.flush_step(tree).map(drop);
             }
             let backlog = self.memtable().backlog();
-            shrinking.advance(tree, (disk, path), backlog, &self.0.scrub_repairs)?;
+            job.advance(tree, (disk, path), backlog, &self.0.scrub_repairs)?;
             self.publish(tree);
             Ok(())
         })?;
-        shrinking.report_to_scrub(&self.0.scrub_repairs);
-        Ok(shrinking)
+        job.report_to_scrub(&self.0.scrub_repairs);
+        Ok(job)
     }
 
     /// Returns whether [`Self::release_space`] would free any space. Never blocks.
@@ -293,8 +293,8 @@ impl Engine {
 
     /// Returns whether a new corrupt value has been found since the last call.
     pub fn take_has_new_corruption(&self) -> bool {
-        let has_news = &self.0.health.corrupt_values.has_new_entries;
-        has_news.load(Ordering::Relaxed) && has_news.swap(false, Ordering::Acquire)
+        let has_new_entries = &self.0.health.corrupt_values.has_new_entries;
+        has_new_entries.load(Ordering::Relaxed) && has_new_entries.swap(false, Ordering::Acquire)
     }
 
     /// Returns the corrupt values that have been found and not yet repaired.

@@ -52,7 +52,7 @@ use crate::{
 /// Startup resumes an interrupted flush in the background only if the active WAL segment is less full than this
 /// fraction. Otherwise the segment would fill up first, and commits would block on that flush while the node's watchdog
 /// is timing them.
-const RESUME_FILL_MAX: f64 = 0.75;
+const RESUME_FLUSH_FILL_MAX: f64 = 0.75;
 
 /// A handle to an open storage engine: a data file of ordered tables, and its WAL. Cheap to clone.
 #[derive(Clone)]
@@ -82,8 +82,8 @@ struct Inner {
     data_dir_lock: Option<SharedLock>,
 }
 
-fn lock<T>(part: &Mutex<T>) -> MutexGuard<'_, T> {
-    part.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Engine {
@@ -99,7 +99,7 @@ impl Engine {
         Self::open_files(disk, path, sizes, health.clone()).map_err(|error| match (error, health.error()) {
             (EngineError::Disk(_), Some(first @ EngineError::CorruptFile(..)))
             | (_, Some(first @ EngineError::CorruptFile(ReadFault::Unreadable, _))) => {
-                first.clone().map_message(|why| format!("{} cannot be opened: {why}", path.display()))
+                first.clone().map_message(|message| format!("{} cannot be opened: {message}", path.display()))
             }
             (error, _) => error,
         })
@@ -121,7 +121,7 @@ impl Engine {
         }
         // Add the path to the message: disk errors include it, but redb's errors do not.
         let database = open_database(file, sizes.file_cache_bytes(), health.clone())
-            .map_err(|error| error.map_message(|why| format!("{} cannot be opened: {why}", path.display())))?;
+            .map_err(|error| error.map_message(|message| format!("{} cannot be opened: {message}", path.display())))?;
         let read = database.begin_read().map_err(EngineError::disk)?;
         let format = read_format(&read)?;
         if !(PLAIN_FORMAT..=FORMAT_VERSION).contains(&format) {
@@ -154,18 +154,18 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Replays the batches `found` in the WAL, and makes them durable.
-    fn recover(&self, wal: &mut WalFile, found: Vec<RecoveredSegment>) -> Result<(), EngineError> {
+    /// Replays the batches `recovered` from the WAL, and makes them durable.
+    fn recover(&self, wal: &mut WalFile, recovered: Vec<RecoveredSegment>) -> Result<(), EngineError> {
         let sizes = &self.0.sizes;
-        if !may_resume(wal, &found, sizes, self.has_value_log()) {
+        if !may_resume(wal, &recovered, sizes, self.has_value_log()) {
             let tree_rows_max = if sizes.checkpoint_on_open { sizes.segment_rows } else { usize::MAX };
-            self.checkpoint(wal, found.iter().map(|found| &found.rows), CheckpointReason::Startup { tree_rows_max })?;
+            self.checkpoint(wal, recovered.iter().map(|recovered| &recovered.rows), CheckpointReason::Startup { tree_rows_max })?;
             // The view from before the checkpoint kept the replaced pages in use. One more redb commit frees them.
             return if sizes.checkpoint_on_open { self.increment_start_count().map(drop) } else { Ok(()) };
         }
-        wal.resume(&found, &start_marker(self.increment_start_count()?)).map_err(EngineError::disk)?;
+        wal.resume(&recovered, &start_marker(self.increment_start_count()?)).map_err(EngineError::disk)?;
         let mut memtable = self.memtable();
-        let mut segments = found.into_iter().peekable();
+        let mut segments = recovered.into_iter().peekable();
         while let Some(RecoveredSegment { rows, wal_position, .. }) = segments.next() {
             memtable.add(rows);
             if segments.peek().is_some() {
@@ -263,17 +263,17 @@ impl Engine {
 /// Creates the files of an engine at `path`, or cleans up after its previous run.
 fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(), EngineError> {
     let names = disk.list(parent_dir(path)).map_err(EngineError::disk)?;
-    let is_there = |path: &Path| path.file_name().is_some_and(|name| names.iter().any(|other| *name == **other));
-    if !is_there(path) {
-        if is_there(&wal_path(path)) && WalFile::was_used(disk, &wal_path(path))? {
-            let why = "it is missing; the journal beside it has the latest commits";
-            return Err(EngineError::Disk(format!("{}: {why}", path.display())));
+    let exists = |path: &Path| path.file_name().is_some_and(|name| names.iter().any(|other| *name == **other));
+    if !exists(path) {
+        if exists(&wal_path(path)) && WalFile::was_used(disk, &wal_path(path))? {
+            let reason = "it is missing; the journal beside it has the latest commits";
+            return Err(EngineError::Disk(format!("{}: {reason}", path.display())));
         }
         // Create the WAL first, so that a redb file never exists without one.
         WalFile::create(disk, &wal_path(path), segment_bytes)?;
         return create_atomically(disk, path, |transaction| initialise(transaction, WalPosition::FIRST));
     }
-    if is_there(&temp_path(path)) {
+    if exists(&temp_path(path)) {
         // Remove the incomplete copy that a power failure or a kill left behind.
         disk.remove(&temp_path(path)).map_err(EngineError::disk)?;
     }
@@ -284,20 +284,20 @@ fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(
 
 /// Returns whether the recovered batches may stay in the WAL and be flushed later. If not, a checkpoint writes them to
 /// redb immediately.
-fn may_resume(wal: &WalFile, found: &[RecoveredSegment], sizes: &EngineOptions, has_value_log: bool) -> bool {
+fn may_resume(wal: &WalFile, recovered: &[RecoveredSegment], sizes: &EngineOptions, has_value_log: bool) -> bool {
     let keys_per_row = layers::keys_per_row(has_value_log);
-    let share =
-        |found: &RecoveredSegment| layers::weighted_rows(&found.rows, keys_per_row) as f64 / sizes.segment_rows as f64;
+    let row_fill =
+        |recovered: &RecoveredSegment| layers::weighted_rows(&recovered.rows, keys_per_row) as f64 / sizes.segment_rows as f64;
     // The segment limits may have been lowered since these batches were written.
     let fits =
-        |found: &RecoveredSegment| share(found) <= 1.0 && record::encoded_len(&found.rows) <= wal.segment_limit();
-    let has_time = match found {
+        |recovered: &RecoveredSegment| row_fill(recovered) <= 1.0 && record::encoded_len(&recovered.rows) <= wal.segment_limit();
+    let has_time = match recovered {
         [] => return false,
         [_] => true,
-        [.., last] => share(last).max(wal.segment_fill()) < RESUME_FILL_MAX,
+        [.., last] => row_fill(last).max(wal.segment_fill()) < RESUME_FLUSH_FILL_MAX,
     };
     has_time
         && !sizes.checkpoint_on_open
-        && found.iter().all(fits)
+        && recovered.iter().all(fits)
         && wal.has_space(record::encoded_len(&start_marker(0)))
 }

@@ -34,33 +34,33 @@ pub fn add(layer: &mut Layer, changes: BatchChanges) {
 /// this eliminates. Unlike in [`add`], inserting a new row and then deleting it cancel out, so most raft entries cost a
 /// flush nothing.
 pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
-    let mut gone = 0;
+    let mut eliminated_bytes = 0;
     for (table, changes) in changes {
         let rows = layer.entry(table).or_default();
         for (key, value) in changes {
-            let (place, replaced) = rows.insert(key, value);
-            let (key, value) = rows.get_index(place).expect("inserted just now");
-            gone += replaced.as_ref().map_or(0, |replaced| row_bytes(key, replaced));
+            let (index, replaced) = rows.insert(key, value);
+            let (key, value) = rows.get_index(index).expect("inserted just now");
+            eliminated_bytes += replaced.as_ref().map_or(0, |replaced| row_bytes(key, replaced));
             let cancels_out = value.is_none() && key.is_new;
             planted!(ForgetRemoval if replaced.is_some(), let cancels_out = value.is_none());
             if cancels_out {
-                gone += row_bytes(key, &None);
-                rows.restore(place, None);
+                eliminated_bytes += row_bytes(key, &None);
+                rows.restore(index, None);
             }
         }
     }
-    gone
+    eliminated_bytes
 }
 
 /// Clears the `is_new` flag of every key in a layer recovered from the WAL. An interrupted flush may already have
 /// written some of its rows, so later deletions must reach redb.
 pub fn clear_new_flags(layer: Layer) -> Layer {
-    let age = |(mut key, value): (Key, _)| {
+    let clear_flag = |(mut key, value): (Key, _)| {
         planted!(NewAfterStart, return (key, value));
         key.is_new = false;
         (key, value)
     };
-    layer.into_iter().map(|(table, rows)| (table, rows.into_iter().map(age).collect())).collect()
+    layer.into_iter().map(|(table, rows)| (table, rows.into_iter().map(clear_flag).collect())).collect()
 }
 
 /// Returns the last change of each row in `layers`, sorted by table and key. `layers` must be ordered oldest first.

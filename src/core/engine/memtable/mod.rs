@@ -207,18 +207,18 @@ mod tests {
         let tables = database.begin_write().unwrap();
         Table::ALL.iter().for_each(|table| drop(tables.open_table(table.definition()).unwrap()));
         tables.commit().unwrap();
-        let mut memory = Memtable::new(FlushedTables::open(&database, Arc::default(), None).unwrap());
+        let mut memtable = Memtable::new(FlushedTables::open(&database, Arc::default(), None).unwrap());
         let put =
             |value: u8| [(Table::Data, Changes::from_iter([(Key::new(b"k"), Some(Bytes::from(vec![value])))]))].into();
         let mut views = Vec::new();
         for value in 0..5 {
-            memory.add(put(value));
-            views.push(memory.view());
+            memtable.add(put(value));
+            views.push(memtable.view());
         }
         let value = |view: &View| view.get(Table::Data, b"k").unwrap().unwrap()[0];
         assert_eq!(views.iter().map(value).collect::<Vec<_>>(), [0, 1, 2, 3, 4]);
         drop(views);
-        memory.add(put(5));
-        assert_eq!((memory.layers.len(), value(&memory.view())), (1, 5));
+        memtable.add(put(5));
+        assert_eq!((memtable.layers.len(), value(&memtable.view())), (1, 5));
     }
 }

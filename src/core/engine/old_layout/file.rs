@@ -67,8 +67,8 @@ impl OldFile {
         if found != OLD_LAYOUT_FORMAT {
             return Err(EngineError::UnsupportedFormat { path: path.to_owned(), found });
         }
-        let held = read_wal_position(&database.begin_read().map_err(EngineError::disk)?)?;
-        let (batches, last) = read_wal(disk, &wal_path(path), held)?;
+        let flushed = read_wal_position(&database.begin_read().map_err(EngineError::disk)?)?;
+        let (batches, last) = read_wal(disk, &wal_path(path), flushed)?;
         let definition = |table: Table| match table {
             Table::Tombstone => TableDefinition::new("tomb"),
             other => other.definition(),
@@ -109,17 +109,17 @@ impl OldFile {
     }
 }
 
-/// Reads the WAL, and returns the changes of the batches after `held`, the last batch that the redb file contains, and
-/// the position of the last batch. In format 6, the checksum in `held` seeds the start of the segment, so the segment
-/// may also contain batches up to `held`.
-fn read_wal(disk: &dyn Disk, path: &Path, held: WalPosition) -> Result<(Layer, WalPosition), EngineError> {
-    let error = |why: &str| EngineError::Disk(format!("{}: {why}", path.display()));
+/// Reads the WAL, and returns the changes of the batches after `flushed`, the last batch that the redb file contains, and
+/// the position of the last batch. In format 6, the checksum in `flushed` seeds the start of the segment, so the segment
+/// may also contain batches up to `flushed`.
+fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer, WalPosition), EngineError> {
+    let error = |reason: &str| EngineError::Disk(format!("{}: {reason}", path.display()));
     let mut bytes = vec![0; WAL_BYTES as usize];
     let read = disk.open(path).and_then(|file| file.read_at(0, &mut bytes));
-    read.map_err(|why| error(&format!("it has the latest commits, and cannot be read: {why}")))?;
+    read.map_err(|reason| error(&format!("it has the latest commits, and cannot be read: {reason}")))?;
     let mut changes = Layer::new();
-    let mut last = held;
-    for record in record::valid_records(&bytes[HEADER_BYTES..], held.checksum)
+    let mut last = flushed;
+    for record in record::valid_records(&bytes[HEADER_BYTES..], flushed.checksum)
         .iter()
         .filter(|record| record.number > held.number.0)
     {
@@ -142,12 +142,12 @@ fn open_database(file: Box<dyn File>, path: &Path) -> Result<(Database, u64), En
         let format = read_format(&database.begin_read().map_err(EngineError::disk)?)?;
         Ok((database, format))
     };
-    open().map_err(|why: EngineError| match why {
-        wrong @ EngineError::CorruptFile(ReadFault::WrongBytes, _) => {
+    open().map_err(|cause: EngineError| match cause {
+        corrupt @ EngineError::CorruptFile(ReadFault::WrongBytes, _) => {
             let causes = format!("it is no data file of this or an older build, or {CORRUPTION_SUFFIX}");
-            wrong.map_message(|why| format!("{} cannot be opened: {causes}: {why}", path.display()))
+            corrupt.map_message(|cause| format!("{} cannot be opened: {causes}: {cause}", path.display()))
         }
-        other => other.map_message(|why| format!("{} cannot be opened: {why}", path.display())),
+        other => other.map_message(|cause| format!("{} cannot be opened: {cause}", path.display())),
     })
 }
 

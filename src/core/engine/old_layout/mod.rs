@@ -64,27 +64,27 @@ pub struct FileToMigrate<'a> {
 pub fn copy_files(disk: &dyn Disk, data_dir: &Path, parts: &[FileToMigrate]) -> Result<(), EngineError> {
     let names = disk.list(data_dir).map_err(EngineError::disk)?;
     let mut old = Vec::new();
-    for part in parts.iter().filter(|part| names.iter().any(|name| name == part.name)) {
-        let path = data_dir.join(part.name);
+    for spec in parts.iter().filter(|spec| names.iter().any(|name| name == spec.name)) {
+        let path = data_dir.join(spec.name);
         if has_older_layout(&*disk.open(&path).map_err(EngineError::disk)?).map_err(EngineError::disk)? {
-            old.push((OldFile::open(disk, &path)?, part));
+            old.push((OldFile::open(disk, &path)?, spec));
         }
     }
     // Free any space that an interrupted migration still occupies.
     old.iter().for_each(|(file, _)| discard_partial_copy(disk, file));
-    let (least, most) = space_needed(&old)?;
+    let (bytes_min, bytes_max) = space_needed(&old)?;
     let available = disk.space(data_dir).map_err(EngineError::disk)?.available;
-    let copied = match available < least {
+    let copied = match available < bytes_min {
         true => Err(EngineError::Disk("there is not enough space on the disk".into())),
-        false => old.iter().try_for_each(|(file, part)| copy(disk, file, part)),
+        false => old.iter().try_for_each(|(file, spec)| copy(disk, file, spec)),
     };
-    if let Err(why) = copied {
+    if let Err(error) = copied {
         old.iter().for_each(|(file, _)| discard_partial_copy(disk, file));
         return Err(EngineError::Disk(format!(
-            "{} cannot be migrated from data format {OLD_LAYOUT_FORMAT}: {why}. Its data are unchanged. The migration needs up to \
+            "{} cannot be migrated from data format {OLD_LAYOUT_FORMAT}: {error}. Its data are unchanged. The migration needs up to \
              {} of free space, and the disk has {}; when that is free and the disk works, start the node again",
             data_dir.display(),
-            BinaryBytes(most),
+            BinaryBytes(bytes_max),
             BinaryBytes(available)
         )));
     }
@@ -94,10 +94,10 @@ pub fn copy_files(disk: &dyn Disk, data_dir: &Path, parts: &[FileToMigrate]) -> 
 
 /// Returns lower and upper bounds on the free disk space in bytes that the copies need.
 fn space_needed(old: &[(OldFile, &FileToMigrate)]) -> Result<(u64, u64), EngineError> {
-    old.iter().try_fold((0, 0), |(least, most), (file, part)| {
+    old.iter().try_fold((0, 0), |(bytes_min, bytes_max), (file, spec)| {
         let rows = file.bytes_of_rows()?;
-        let wal = file::wal_growth(part.segment_bytes);
-        Ok((least + rows + wal, most + FILE_TO_ROW_BYTES_RATIO * rows + wal + EMPTY_FILE_BYTES))
+        let wal = file::wal_growth(spec.segment_bytes);
+        Ok((bytes_min + rows + wal, bytes_max + FILE_TO_ROW_BYTES_RATIO * rows + wal + EMPTY_FILE_BYTES))
     })
 }
 
@@ -109,11 +109,11 @@ fn discard_partial_copy(disk: &dyn Disk, old: &OldFile) {
 }
 
 /// Writes the converted copy of a file and extends its WAL, so that only the rename remains.
-fn copy(disk: &dyn Disk, old: &OldFile, part: &FileToMigrate) -> Result<(), EngineError> {
-    old.grow_wal(disk, part.segment_bytes).map_err(EngineError::disk)?;
+fn copy(disk: &dyn Disk, old: &OldFile, spec: &FileToMigrate) -> Result<(), EngineError> {
+    old.grow_wal(disk, spec.segment_bytes).map_err(EngineError::disk)?;
     create_temp(disk, &old.path, |database| {
         for &table in Table::ALL {
-            copy_table(database, table, part.converter.rows(&old.view, table)?)?;
+            copy_table(database, table, spec.converter.rows(&old.view, table)?)?;
         }
         let mut transaction = database.begin_write().map_err(EngineError::disk)?;
         transaction.set_quick_repair(true);

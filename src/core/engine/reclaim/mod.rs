@@ -68,14 +68,14 @@ pub struct Reclaimer {
     last_flush: (u64, u32),
     /// The number of rows that waited to reach the B-tree at the last [slack check](Self::check_slack), and the number
     /// of checks since it changed.
-    last_rows: (u64, u32),
+    last_backlog_rows: (u64, u32),
     /// The size of the live data that the last shrink job was based on. The next [slack check](Self::check_slack) takes
     /// it to compute `slack_floor`.
     live_at_last_shrink: Option<LiveBytes>,
     /// Whether the last shrink job postponed its rewrite of the file.
     is_rewrite_postponed: bool,
     /// The size of the live data at the last [slack check](Self::check_slack).
-    last_live: LiveBytes,
+    last_live_bytes: LiveBytes,
     /// The current multiplier on the user keys per flush, see [`growth`].
     growth_factor: usize,
 }
@@ -88,10 +88,10 @@ impl Reclaimer {
             reserve,
             slack_floor: 0,
             last_flush: (0, 0),
-            last_rows: (0, 0),
+            last_backlog_rows: (0, 0),
             live_at_last_shrink: None,
             is_rewrite_postponed: false,
-            last_live: LiveBytes::default(),
+            last_live_bytes: LiveBytes::default(),
             growth_factor: 1,
         }
     }
@@ -112,14 +112,14 @@ impl Reclaimer {
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {
         // If the free space cannot be measured, assume that the disk is not full.
         let available = disk.space(parent_dir(path)).map_or(u64::MAX, |space| space.available);
-        let (slack, due) = self.decide(&mut engine, (disk, path), live, available)?;
+        let (slack, due) = self.decide_shrink(&mut engine, (disk, path), live, available)?;
         let spare_bytes = available.saturating_sub(self.reserve);
         self.growth_factor = growth::factor(engine.tree.sizes(), engine.tree.file_bytes(), spare_bytes);
-        let remedy = engine.scrub_repairs.pending();
+        let repair = engine.scrub_repairs.pending();
         let needed = engine.scrub_repairs.space_needed().max(self.reserve / 2);
         let has_space = available >= needed;
-        engine.scrub_repairs.set_space_needed(if has_space || remedy == ScrubRepair::None { 0 } else { needed });
-        let for_scrub = match remedy {
+        engine.scrub_repairs.set_space_needed(if has_space || repair == ScrubRepair::None { 0 } else { needed });
+        let for_scrub = match repair {
             _ if !has_space => None,
             ScrubRepair::None => None,
             ScrubRepair::Flush => due.or(Some(ShrinkJob::flush_only())),
@@ -127,17 +127,17 @@ impl Reclaimer {
                 Some(ShrinkJob::new(live.unwrap_or_default(), self.slack_bytes_max, self.reserve, 0.0))
             }
         };
-        Ok((slack, for_scrub.map(|shrinking| shrinking.with_scrub_repair(remedy)).or(due)))
+        Ok((slack, for_scrub.map(|job| job.with_scrub_repair(repair)).or(due)))
     }
 
-    fn decide(
+    fn decide_shrink(
         &mut self,
         EngineParts { tree, backlog, count_deletions, health, .. }: &mut EngineParts,
         (disk, path): (&dyn Disk, &Path),
         live: Option<LiveBytes>,
         available: u64,
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {
-        let is_short = available < self.reserve;
+        let is_low_on_space = available < self.reserve;
         let pages = occupied_bytes(disk, path)?;
         let pages_before = tree.record_file_bytes(pages);
         let live = match live {
@@ -147,7 +147,7 @@ impl Reclaimer {
             }
             None => return Ok((0, None)),
         };
-        if pages_before == 0 && is_short {
+        if pages_before == 0 && is_low_on_space {
             // After a restart the number of free pages is unknown. A nearly full disk depends on them, so count them.
             calibrate_size_ratio(tree, *backlog, live, tree.bytes_used()?)?;
         } else if pages != pages_before {
@@ -162,43 +162,43 @@ impl Reclaimer {
         }
         let DiskUsage { occupied, slack } = DiskUsage::estimate(tree, disk, path, live, pages)?;
         self.slack_floor = self.slack_floor.min(slack);
-        let is_calm = count_unchanged(&mut self.last_flush, tree.last_flush().0) >= IDLE_CHECKS;
-        let is_idle = count_unchanged(&mut self.last_rows, backlog.rows) == IDLE_CHECKS;
-        let shrinking = |live_share| Some(ShrinkJob::new(live, self.slack_bytes_max, self.reserve, live_share));
+        let is_lightly_loaded = count_unchanged(&mut self.last_flush, tree.last_flush().0) >= IDLE_CHECKS;
+        let is_idle = count_unchanged(&mut self.last_backlog_rows, backlog.rows) == IDLE_CHECKS;
+        let shrink_job = |live_share| Some(ShrinkJob::new(live, self.slack_bytes_max, self.reserve, live_share));
         let growth = slack - self.slack_floor;
         // With less than half of the disk reserve free, the store accepts no log entries, so deletions arrive only in
         // raft snapshots. A shrink job, whose flush needs space itself, is then worthwhile only if the slack has grown.
-        if is_short {
+        if is_low_on_space {
             let has_gain = available >= self.reserve / 2
                 || available >= space_needed_for_flush(*backlog, self.reserve) && growth > 0;
-            return Ok((slack, shrinking(LOW_SPACE_GC_LIVE_RATIO).filter(|_| has_gain)));
+            return Ok((slack, shrink_job(LOW_SPACE_GC_LIVE_RATIO).filter(|_| has_gain)));
         }
         // Check a postponed rewrite separately. The space that it would reclaim is part of `slack_floor`, so it does
         // not count as growth, and the test below might never fire.
         if self.is_rewrite_postponed && !may_postpone(tree, pages, available, self.reserve) {
-            return Ok((slack, shrinking(GC_LIVE_RATIO)));
+            return Ok((slack, shrink_job(GC_LIVE_RATIO)));
         }
         // Detect a bulk deletion: a rewrite during one would copy rows that are about to be deleted.
-        let live_before = std::mem::replace(&mut self.last_live, live).rows;
+        let live_before = std::mem::replace(&mut self.last_live_bytes, live).rows;
         let is_falling = live.rows < live_before - live_before / BULK_DELETE_DIVISOR;
         // Under load, shrink only if over half of the space is slack: regular flushes collect garbage at a third of the
         // cost.
         if growth > self.slack_bytes_max.max(occupied / SLACK_GROWTH_DIVISOR)
-            && (is_calm || slack > occupied / 2 && !is_falling)
+            && (is_lightly_loaded || slack > occupied / 2 && !is_falling)
         {
-            return Ok((slack, shrinking(GC_LIVE_RATIO)));
+            return Ok((slack, shrink_job(GC_LIVE_RATIO)));
         }
         let is_due = is_idle && count_deletions() >= DELETIONS_FOR_FLUSH_MIN.get()
-            || take_deletions_slow_scans(health, *backlog);
+            || take_are_deletions_slowing_scans(health, *backlog);
         probe!(DiskSpace, is_due, "removed rows are flushed early, since scans pass over them");
         Ok((slack, is_due.then(ShrinkJob::flush_only)))
     }
 
     /// Records that a shrink job has finished. The next check measures the slack that it left.
-    pub fn on_shrink_done(&mut self, shrinking: &ShrinkJob) {
-        self.live_at_last_shrink = shrinking.collects_garbage().then_some(shrinking.live);
-        if shrinking.collects_garbage() {
-            self.is_rewrite_postponed = shrinking.is_postponed();
+    pub fn on_shrink_done(&mut self, job: &ShrinkJob) {
+        self.live_at_last_shrink = job.collects_garbage().then_some(job.live);
+        if job.collects_garbage() {
+            self.is_rewrite_postponed = job.is_postponed();
         }
     }
 }
@@ -211,12 +211,12 @@ fn count_unchanged((last, count): &mut (u64, u32), value: u64) -> u32 {
 
 /// Returns whether scans have spent more time skipping deleted rows than flushing the whole backlog would take. If so,
 /// resets the count of skipped rows.
-fn take_deletions_slow_scans(health: &DiskHealth, backlog: Backlog) -> bool {
-    let passed = &health.skipped_deletions;
+fn take_are_deletions_slowing_scans(health: &DiskHealth, backlog: Backlog) -> bool {
+    let skipped = &health.skipped_deletions;
     let are_slow =
-        passed.load(Ordering::Relaxed) > SKIPS_PER_FLUSHED_ROW * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
+        skipped.load(Ordering::Relaxed) > SKIPS_PER_FLUSHED_ROW * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
     if are_slow {
-        passed.store(0, Ordering::Relaxed);
+        skipped.store(0, Ordering::Relaxed);
     }
     are_slow
 }

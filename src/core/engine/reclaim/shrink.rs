@@ -124,7 +124,7 @@ impl ShrinkJob {
         tree: &mut Tree,
         (disk, path): (&dyn Disk, &Path),
         backlog: Backlog,
-        remedies: &ScrubRepairs,
+        scrub_repairs: &ScrubRepairs,
     ) -> Result<(), EngineError> {
         self.step = match self.step {
             ShrinkStep::Begin => self.collect_garbage(tree, (disk, path), tree.last_flush(), tree.last_flush())?,
@@ -132,7 +132,7 @@ impl ShrinkJob {
                 self.collect_garbage(tree, (disk, path), flush_at_start, awaited_flush)?
             }
             ShrinkStep::Rewrite => {
-                self.rewrite(tree, (disk, path), space_needed_for_flush(backlog, self.reserve), remedies)?
+                self.rewrite(tree, (disk, path), space_needed_for_flush(backlog, self.reserve), scrub_repairs)?
             }
             ShrinkStep::CloseSegment | ShrinkStep::Postponed | ShrinkStep::Done => self.step,
         };
@@ -140,15 +140,15 @@ impl ShrinkJob {
     }
 
     /// Clears the scrub's pending flush request, if this job has completed it.
-    pub(in crate::engine) fn report_to_scrub(&self, remedies: &ScrubRepairs) {
+    pub(in crate::engine) fn report_to_scrub(&self, scrub_repairs: &ScrubRepairs) {
         // A requested rewrite is not cleared here, because the job may have abandoned it for lack of space. It is
         // cleared when the file is replaced.
         if self.is_done() && self.scrub_repair == ScrubRepair::Flush {
-            remedies.complete(ScrubRepair::Flush);
+            scrub_repairs.complete(ScrubRepair::Flush);
         }
         planted!(
             VerifyPassesDamage,
-            remedies.complete(if self.is_done() { self.scrub_repair } else { ScrubRepair::None })
+            scrub_repairs.complete(if self.is_done() { self.scrub_repair } else { ScrubRepair::None })
         );
     }
 
@@ -183,7 +183,7 @@ impl ShrinkJob {
         tree: &mut Tree,
         (disk, path): (&dyn Disk, &Path),
         flush_bytes: u64,
-        remedies: &ScrubRepairs,
+        scrub_repairs: &ScrubRepairs,
     ) -> Result<ShrinkStep, EngineError> {
         let before = occupied_bytes(disk, path)?;
         let available = disk.space(parent_dir(path)).map_err(EngineError::disk)?.available;
@@ -203,7 +203,7 @@ impl ShrinkJob {
             probe!(DiskSpace, is_postponed, "a rewrite waits for the views of the file that the last one replaced");
             if !is_wasteful && !is_repair || is_postponed || available < kept + needed {
                 if is_repair {
-                    remedies.set_space_needed(kept + needed);
+                    scrub_repairs.set_space_needed(kept + needed);
                 }
                 // Remove the partial copy that remains if a checkpoint aborted an earlier rewrite.
                 let removed = disk.open(&temp_path(path)).map_or(Ok(()), |_| disk.remove(&temp_path(path)));
@@ -216,14 +216,14 @@ impl ShrinkJob {
             tree.abandon_rewrite();
             if self.scrub_repair == ScrubRepair::Rewrite {
                 // The copy needed more space than estimated, so the next attempt waits for more than this one had.
-                remedies.set_space_needed(available + occupied_bytes(disk, &temp_path(path))? + self.reserve / 2);
+                scrub_repairs.set_space_needed(available + occupied_bytes(disk, &temp_path(path))? + self.reserve / 2);
             }
             return disk.remove(&temp_path(path)).map(|()| ShrinkStep::Done).map_err(EngineError::disk);
         }
         if !tree.rewrite_step(disk, path, before)? {
             return Ok(ShrinkStep::Rewrite);
         }
-        remedies.complete(self.scrub_repair);
+        scrub_repairs.complete(self.scrub_repair);
         let after = occupied_bytes(disk, path)?;
         let path = path.display();
         log::info!(%path, before, after, "compacted a file that was mostly free");

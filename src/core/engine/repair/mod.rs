@@ -128,7 +128,7 @@ pub fn repair_value(
     copy: Option<Bytes>,
 ) -> Result<bool, EngineError> {
     let CorruptValue { key, pointer, .. } = corrupt;
-    let is_listed = health.corrupt_values.values().get(&pointer.offset).is_some_and(|(_, own)| own == pointer);
+    let is_listed = health.corrupt_values.values().get(&pointer.offset).is_some_and(|(_, listed)| listed == pointer);
     let Some(values) = tree.tables().value_log.as_ref().filter(|_| is_listed) else { return Ok(false) };
     let value = copy.or_else(|| values.read(Table::Data, key, pointer).ok());
     let Some(value) = value.filter(|value| pointer.matches_hash(key, value)) else { return Ok(false) };

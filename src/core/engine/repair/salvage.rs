@@ -47,36 +47,36 @@ impl Salvage {
         let health = Arc::<DiskHealth>::default();
         let database = open(health.clone())?;
         let read = database.begin_read().map_err(EngineError::disk)?;
-        let (_, found, is_whole) = WalFile::read(&new_disk(), &wal_path(path), read_wal_position(&read)?)?;
+        let (_, found, is_wal_complete) = WalFile::read(&new_disk(), &wal_path(path), read_wal_position(&read)?)?;
         let mut deferred = Arc::default();
         let mut long_values = None;
         let mut outdated = None;
         if read_format(&read)? > PLAIN_FORMAT {
             let mut before = RunChunks::new();
-            let mut behind = RunChunks::new();
+            let mut after = RunChunks::new();
             let has_gap = read_run_chunks(&open(Arc::default())?, false, &mut before).is_err();
             if has_gap {
                 // Read backwards from the end. This also fails at the corruption, so ignore the error.
-                let _ = read_run_chunks(&open(Arc::default())?, true, &mut behind);
+                let _ = read_run_chunks(&open(Arc::default())?, true, &mut after);
             }
-            let sliced = before.keys().chain(behind.keys()).filter(|(_, nth)| *nth == END_MARKER_CHUNK);
-            let sliced = Vec::from_iter(sliced.map(|(flush, _)| *flush));
+            let flushes_with_slice = before.keys().chain(after.keys()).filter(|(_, nth)| *nth == END_MARKER_CHUNK);
+            let flushes_with_slice = Vec::from_iter(flushes_with_slice.map(|(flush, _)| *flush));
             let before = concat_chunks(before);
-            let behind = concat_chunks(behind);
+            let after = concat_chunks(after);
             let first = decode_partial_runs(&before);
-            let second = decode_partial_runs(&behind);
+            let second = decode_partial_runs(&after);
             outdated = has_gap.then(|| lost_range_between(first.last(), second.first()));
             let rows = [first, second].concat();
             let run = |rows: &[DeferredRow]| Run::new(rows[0].flush, rows.iter().map(|row| (row.key, row.value)));
             let runs = rows.chunk_by(|a, b| a.flush == b.flush).map(run).collect();
-            deferred = Arc::new(runs::still_deferred(&read, runs, &sliced).map_err(EngineError::disk)?);
+            deferred = Arc::new(runs::still_deferred(&read, runs, &flushes_with_slice).map_err(EngineError::disk)?);
             let path = value_log::value_log_path(path);
             let file = new_disk().open(&path).map_err(EngineError::disk)?;
             long_values = Some(Arc::new(ValueLog::new(file, path, health.clone())));
         }
         let layers = found.into_iter().map(|found| Arc::new(found.rows)).collect();
         let view = View::new(FlushedTables::open(&database, deferred, long_values)?, layers, Default::default());
-        let stale_range = if is_whole { outdated } else { Some(KeyRange::all()) };
+        let stale_range = if is_wal_complete { outdated } else { Some(KeyRange::all()) };
         Ok(Salvage { view, stale_range, health, _database: database })
     }
 
@@ -86,20 +86,20 @@ impl Salvage {
     }
 }
 
-fn read_run_chunks(database: &Database, is_backwards: bool, pieces: &mut RunChunks) -> Result<(), redb::Error> {
+fn read_run_chunks(database: &Database, is_backwards: bool, chunks: &mut RunChunks) -> Result<(), redb::Error> {
     let table = database.begin_read()?.open_table(RUNS)?;
     let mut all = table.iter()?;
-    while let Some((key, piece)) = if is_backwards { all.next_back() } else { all.next() }.transpose()? {
-        pieces.insert(key.value(), piece.value().to_vec());
+    while let Some((key, chunk)) = if is_backwards { all.next_back() } else { all.next() }.transpose()? {
+        chunks.insert(key.value(), chunk.value().to_vec());
     }
     Ok(())
 }
 
 /// Concatenates the chunks of each run. Returns, for each flush, whether its first chunk is present, and the bytes.
-fn concat_chunks(pieces: RunChunks) -> BTreeMap<u64, (bool, Vec<u8>)> {
+fn concat_chunks(chunks: RunChunks) -> BTreeMap<u64, (bool, Vec<u8>)> {
     let mut runs = BTreeMap::new();
-    for ((flush, nth), piece) in pieces {
-        runs.entry(flush).or_insert((nth == 0, Vec::new())).1.extend(piece);
+    for ((flush, nth), chunk) in chunks {
+        runs.entry(flush).or_insert((nth == 0, Vec::new())).1.extend(chunk);
     }
     runs
 }
@@ -125,9 +125,9 @@ fn decode_partial_runs(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<DeferredRow
 
 /// Returns the key range of the rows that were lost between two recovered rows. Unless both are from the same flush,
 /// any key may be affected.
-fn lost_range_between(before: Option<&DeferredRow>, behind: Option<&DeferredRow>) -> KeyRange {
-    match before.zip(behind).filter(|(before, behind)| before.flush == behind.flush) {
-        Some((before, behind)) => KeyRange { start: [before.key, &[0]].concat(), end: behind.key.to_vec() },
+fn lost_range_between(before: Option<&DeferredRow>, after: Option<&DeferredRow>) -> KeyRange {
+    match before.zip(after).filter(|(before, after)| before.flush == after.flush) {
+        Some((before, after)) => KeyRange { start: [before.key, &[0]].concat(), end: after.key.to_vec() },
         None => KeyRange::all(),
     }
 }

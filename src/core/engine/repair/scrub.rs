@@ -37,9 +37,9 @@ impl BlockCheck {
     /// `fault`, whether or not it indicates corruption.
     pub(in crate::engine) fn read(disk: &dyn Disk, path: &Path, offset: u64, bytes: u64) -> io::Result<BlockCheck> {
         let file = Backend::new(disk.open(path)?, Arc::default());
-        let left = file.len()?.saturating_sub(offset);
-        let mut blocks = vec![0; left.min(bytes.next_multiple_of(BLOCK_BYTES as u64)) as usize];
-        let next_offset = (left > blocks.len() as u64).then_some(offset + blocks.len() as u64);
+        let remaining = file.len()?.saturating_sub(offset);
+        let mut blocks = vec![0; remaining.min(bytes.next_multiple_of(BLOCK_BYTES as u64)) as usize];
+        let next_offset = (remaining > blocks.len() as u64).then_some(offset + blocks.len() as u64);
         let read = file.read_blocks(offset as usize / BLOCK_BYTES, &mut blocks, UnwrittenBlocks::Accept);
         let fault = read.and_then(|()| if next_offset.is_none() { file.check_length() } else { Ok(()) }).err();
         Ok(BlockCheck { next_offset, fault })
@@ -87,8 +87,8 @@ impl ScrubRepairs {
         next_offset
     }
 
-    fn request(&self, remedy: ScrubRepair) {
-        self.pending.fetch_max(remedy as u8, Ordering::AcqRel);
+    fn request(&self, repair: ScrubRepair) {
+        self.pending.fetch_max(repair as u8, Ordering::AcqRel);
     }
 
     /// Clears the pending repair if it equals `done`. A stronger repair stays pending.

@@ -49,29 +49,29 @@ impl ValueSearch {
         ValueSearch { key_lengths: wanted.keys().map(Bytes::len).collect(), wanted, header_of }
     }
 
-    /// Returns the wanted values whose records start within the byte range `piece`. Each comes with the file range of
+    /// Returns the wanted values whose records start within the byte range `range`. Each comes with the file range of
     /// its bytes after the header.
-    pub fn find(&self, file: &dyn File, piece: Range<u64>) -> io::Result<Vec<(ValueId, Range<u64>)>> {
+    pub fn find(&self, file: &dyn File, range: Range<u64>) -> io::Result<Vec<(ValueId, Range<u64>)>> {
         let length = file.len()?;
         let longest_key = self.key_lengths.last().copied().unwrap_or(0);
-        let bytes = read(file, piece.start..length.min(piece.end + (RECORD_HEADER_BYTES + longest_key) as u64))?;
+        let bytes = read(file, range.start..length.min(range.end + (RECORD_HEADER_BYTES + longest_key) as u64))?;
         let mut found = Vec::new();
         // Try every offset as the start of a record: following the lengths would lose all records after a corrupt one.
-        for (at, head) in bytes.windows(RECORD_HEADER_BYTES).take((piece.end - piece.start) as usize).enumerate() {
+        for (at, header) in bytes.windows(RECORD_HEADER_BYTES).take((range.end - range.start) as usize).enumerate() {
             let number =
-                |from: usize| u32::from_le_bytes(head[from..from + 4].try_into().expect("four bytes")) as usize;
-            if head[0] != Table::Data as u8 || !self.key_lengths.contains(&number(1)) {
+                |from: usize| u32::from_le_bytes(header[from..from + 4].try_into().expect("four bytes")) as usize;
+            if header[0] != Table::Data as u8 || !self.key_lengths.contains(&number(1)) {
                 continue;
             }
             let key_end = at + RECORD_HEADER_BYTES + number(1);
             let wanted = bytes.get(at + RECORD_HEADER_BYTES..key_end).and_then(|key| self.wanted.get(key));
-            let value = piece.start + key_end as u64..piece.start + (key_end + number(5)) as u64;
+            let value = range.start + key_end as u64..range.start + (key_end + number(5)) as u64;
             let Some(ids) = wanted.filter(|_| value.end <= length) else { continue };
             let row = read(file, value.clone())?;
             for id in ids {
-                let own_head = if id.header.is_empty() { 0 } else { (self.header_of)(&row).len() };
-                if row_hash(&id.key, &[&id.header[..], &row[own_head..]].concat()) == id.hash {
-                    found.push((id.clone(), value.start + own_head as u64..value.end));
+                let stored_header_bytes = if id.header.is_empty() { 0 } else { (self.header_of)(&row).len() };
+                if row_hash(&id.key, &[&id.header[..], &row[stored_header_bytes..]].concat()) == id.hash {
+                    found.push((id.clone(), value.start + stored_header_bytes as u64..value.end));
                 }
             }
         }
@@ -108,10 +108,10 @@ mod tests {
         put_record(&mut records, 0, Table::Data, b"k", b"old:value");
         let file = MemoryDisk::default().create("/values".as_ref()).unwrap();
         file.write_at(0, &records).unwrap();
-        let found = |head: &'static str, row: &[u8]| {
-            let id = ValueId { key: "k".into(), hash: row_hash(b"k", row), header: head.into() };
+        let found = |header: &'static str, row: &[u8]| {
+            let id = ValueId { key: "k".into(), hash: row_hash(b"k", row), header: header.into() };
             let found = ValueSearch::new([id], |row| &row[..4]).find(&*file, 0..100).unwrap();
-            Some([head.as_bytes(), &read(&*file, found.first()?.1.clone()).unwrap()].concat())
+            Some([header.as_bytes(), &read(&*file, found.first()?.1.clone()).unwrap()].concat())
         };
         assert_eq!(found("", b"old:value").unwrap(), b"old:value");
         assert_eq!(found("newer:", b"newer:value").unwrap(), b"newer:value");

@@ -85,11 +85,11 @@ pub struct Backend {
 /// Returns whether a non-empty file lacks the magic number of this layout, as files from before format 10 do.
 pub fn has_older_layout(file: &dyn File) -> io::Result<bool> {
     let length = file.len()?;
-    let mut mark = [0; MAGIC.len()];
+    let mut magic = [0; MAGIC.len()];
     if length >= HEADER_AREA_BYTES as u64 {
-        file.read_at(MAGIC_OFFSET as u64, &mut mark)?;
+        file.read_at(MAGIC_OFFSET as u64, &mut magic)?;
     }
-    Ok(length > 0 && mark != MAGIC)
+    Ok(length > 0 && magic != MAGIC)
 }
 
 /// Returns the length in bytes of a file that holds this many blocks, including their checksums.
@@ -194,9 +194,9 @@ impl Backend {
 
     fn block_count(&self) -> io::Result<usize> {
         let length = self.file.len()? as usize;
-        let Some(behind) = length.checked_sub(HEADER_AREA_BYTES) else { return Ok(0) };
-        let groups = behind / BLOCK_BYTES / (BLOCKS_PER_GROUP + 1);
-        let rest = behind / BLOCK_BYTES % (BLOCKS_PER_GROUP + 1);
+        let Some(body_bytes) = length.checked_sub(HEADER_AREA_BYTES) else { return Ok(0) };
+        let groups = body_bytes / BLOCK_BYTES / (BLOCKS_PER_GROUP + 1);
+        let rest = body_bytes / BLOCK_BYTES % (BLOCKS_PER_GROUP + 1);
         Ok(1 + groups * BLOCKS_PER_GROUP + rest.saturating_sub(1))
     }
 
@@ -209,8 +209,8 @@ impl Backend {
             self.read_blocks(0, &mut header, UnwrittenBlocks::Reject)?;
         }
         let numbers = header[REGION_LAYOUT_OFFSET..].as_chunks().0;
-        let [head, data, full, last] = std::array::from_fn(|nth| u32::from_le_bytes(numbers[nth]) as usize);
-        let needed = 1 + full * (head + data) + if last > 0 { head + last } else { 0 };
+        let [header_pages, data_pages, full_regions, last_region_pages] = std::array::from_fn(|nth| u32::from_le_bytes(numbers[nth]) as usize);
+        let needed = 1 + full_regions * (header_pages + data_pages) + if last_region_pages > 0 { header_pages + last_region_pages } else { 0 };
         if blocks < needed {
             return Err(ReadFault::WrongBytes.error(format!("the file is truncated after {blocks} blocks")));
         }
@@ -226,7 +226,7 @@ impl Backend {
             let block = (block as u64, part.len());
             let sum_at = (checksum as u64, sums.len());
             if !self.file.read_cached_at(block.0, part)? {
-                self.on_cache_miss(&[self.widen(block), sum_at]);
+                self.on_cache_miss(&[self.widen_read(block), sum_at]);
                 self.file.read_at(block.0, part)?;
             }
             if self.buffered_checksums().range(checksum..checksum + sums.len()).next().is_some() {
@@ -244,7 +244,7 @@ impl Backend {
     /// Returns the offset and length to read for uncached blocks. A long scan may widen the read to include
     /// neighbouring blocks.
     #[cold]
-    fn widen(&self, (offset, bytes): (u64, usize)) -> (u64, usize) {
+    fn widen_read(&self, (offset, bytes): (u64, usize)) -> (u64, usize) {
         if OnMiss::current() != OnMiss::ReadWide {
             return (offset, bytes);
         }
@@ -306,8 +306,8 @@ impl Backend {
         if blocks < before && blocks > 1 {
             // Zero the checksums of the truncated blocks. If the file grows again, those blocks come back as zeros, but
             // the page that holds their checksums may have survived.
-            let gone = contiguous_ranges(blocks..before).next().expect("some go");
-            self.file.write_at(block_offsets(gone.start).checksum as u64, &vec![0; gone.len() * CHECKSUM_BYTES])?;
+            let truncated = contiguous_ranges(blocks..before).next().expect("some go");
+            self.file.write_at(block_offsets(truncated.start).checksum as u64, &vec![0; truncated.len() * CHECKSUM_BYTES])?;
         }
         self.file.set_len(file_length(blocks) as u64)?;
         if before == 0 && blocks > 0 {
@@ -376,9 +376,9 @@ mod tests {
 
     /// An in-memory file that reports every block as uncached.
     #[derive(Debug, Default)]
-    struct Memory(Mutex<Vec<u8>>);
+    struct MemoryFile(Mutex<Vec<u8>>);
 
-    impl File for Memory {
+    impl File for MemoryFile {
         fn len(&self) -> io::Result<u64> {
             Ok(self.0.lock().unwrap().len() as u64)
         }
@@ -420,7 +420,7 @@ mod tests {
     }
 
     fn backend(count: u64) -> Backend {
-        let backend = Backend::new(Box::new(Memory::default()), Arc::default());
+        let backend = Backend::new(Box::new(MemoryFile::default()), Arc::default());
         backend.set_len(count * BLOCK_BYTES as u64).unwrap();
         assert_eq!(backend.len().unwrap(), count * BLOCK_BYTES as u64);
         backend
@@ -492,12 +492,12 @@ mod tests {
             let mut read = vec![0; data.len()];
             backend.read(0, &mut read).unwrap();
             assert!(read == data, "{count} blocks");
-            for left in [count - 1, count / 2].into_iter().filter(|left| *left > 0) {
-                backend.set_len((left * BLOCK_BYTES) as u64).unwrap();
+            for kept_blocks in [count - 1, count / 2].into_iter().filter(|kept_blocks| *kept_blocks > 0) {
+                backend.set_len((kept_blocks * BLOCK_BYTES) as u64).unwrap();
                 backend.set_len((count * BLOCK_BYTES) as u64).unwrap();
                 backend.read_blocks(0, &mut read, UnwrittenBlocks::Accept).unwrap();
-                let (kept, back) = read.split_at(left * BLOCK_BYTES);
-                assert!(kept == &data[..kept.len()] && back.iter().all(|byte| *byte == 0), "{left} of {count} blocks");
+                let (kept, regrown) = read.split_at(kept_blocks * BLOCK_BYTES);
+                assert!(kept == &data[..kept.len()] && regrown.iter().all(|byte| *byte == 0), "{kept_blocks} of {count} blocks");
             }
             assert!(!has_older_layout(&*backend.file).unwrap());
         }

@@ -32,11 +32,11 @@ use crate::{
 const CONCURRENT_PAGE_READS: usize = 128;
 /// Maximum number of times that a prefetch waits for one group of pages: once per level of the B-tree, plus a margin
 /// for reads that complete out of order.
-const ROUNDS_MAX: usize = 8;
+const PREFETCH_ROUNDS_MAX: usize = 8;
 /// The number of lookups in cached leaves that count as one leaf of read-ahead. Such a lookup advances by only one row.
 const LOOKUPS_PER_LEAF: usize = 32;
 /// Minimum read-ahead in leaves for which a scan uses wide reads. A shorter scan would waste most of a wide read.
-const WIDE_LEAVES_MIN: usize = 8;
+const WIDE_READ_LEAVES_MIN: usize = 8;
 /// Read-ahead with wide reads stops after this many consecutive cached leaves.
 const CACHED_LEAVES_MAX: usize = 2;
 
@@ -165,7 +165,7 @@ impl PageLoader {
 
     /// Starts background reads of about the first `leaves` leaves that a scan of `range` needs.
     pub fn read_ahead(&self, range: &KeyRange, order: Order, leaves: usize) -> Result<(), EngineError> {
-        let on_miss = if leaves >= WIDE_LEAVES_MIN { OnMiss::ReadWide } else { OnMiss::ReadAhead };
+        let on_miss = if leaves >= WIDE_READ_LEAVES_MIN { OnMiss::ReadWide } else { OnMiss::ReadAhead };
         let mut key = order.start_position(range).to_vec();
         let mut lookups_left = leaves * LOOKUPS_PER_LEAF;
         let mut cached = 0;
@@ -193,7 +193,7 @@ impl PageLoader {
 
     /// Loads the leaves that hold `keys` concurrently. `keys` must be sorted.
     pub fn prefetch(&self, mut keys: Vec<&[u8]>) -> Result<(), EngineError> {
-        for _ in 0..ROUNDS_MAX * keys.len().div_ceil(CONCURRENT_PAGE_READS) {
+        for _ in 0..PREFETCH_ROUNDS_MAX * keys.len().div_ceil(CONCURRENT_PAGE_READS) {
             let mut cold = Vec::new();
             let mut pages = 0;
             let mut rest = &keys[..];

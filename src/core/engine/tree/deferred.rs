@@ -265,18 +265,18 @@ impl DeferredRows {
 
     pub fn find(&self, key: &Key) -> Option<DeferredRow<'_>> {
         let hash = xxh3_64(key) as u8;
-        let alike = self.slots[self.fence_range(key)].iter().filter(|slot| slot.hash == hash);
-        alike.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
+        let candidates = self.slots[self.fence_range(key)].iter().filter(|slot| slot.hash == hash);
+        candidates.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
     }
 
     /// Adds the rows of `run`, and removes the next slice. The slice has the fraction `share` of all rows, bounded by
-    /// `least` and `most`. It starts at the next row of the current round, and wraps around the end of the key space.
+    /// `rows_min` and `rows_max`. It starts at the next row of the current round, and wraps around the end of the key space.
     /// Returns the remaining rows and the slice.
     pub fn add_run_and_take_slice(
         &self,
         run: Arc<Run>,
         share: f64,
-        (least, most): (usize, usize),
+        (rows_min, rows_max): (usize, usize),
     ) -> (DeferredRows, Slice) {
         let flush = run.flush;
         let number = self.first_run + self.runs.len() as u32;
@@ -292,30 +292,30 @@ impl DeferredRows {
             all.push(Slot::new(number, offset, row.key));
         }
         all.extend(&self.slots[old..]);
-        let mut left =
+        let mut remaining =
             DeferredRows { runs: self.runs.clone(), first_run: self.first_run, bytes, ..DeferredRows::default() };
-        left.runs.push(run);
+        remaining.runs.push(run);
 
-        let count = ((all.len() as f64 * share).ceil() as usize).max(least).min(most).min(all.len());
-        let first_later = left.first_run + left.runs.partition_point(|run| run.flush <= self.round_start) as u32;
+        let count = ((all.len() as f64 * share).ceil() as usize).max(rows_min).min(rows_max).min(all.len());
+        let first_later = remaining.first_run + remaining.runs.partition_point(|run| run.flush <= self.round_start) as u32;
         let next = all.iter().position(|slot| slot.run < first_later);
         let first = next.unwrap_or(0);
         let end = all.len().min(first + count);
         let wrapped = (first + count).saturating_sub(all.len());
-        left.round_start = if next.is_some() && end < all.len() { self.round_start } else { flush };
+        remaining.round_start = if next.is_some() && end < all.len() { self.round_start } else { flush };
 
         let mut slice = Slice { rows: Vec::with_capacity(count), spans: Vec::new() };
         for part in [&all[..wrapped], &all[first..end]] {
-            let key = |slot: &Slot| Key::new(left.row_at(*slot).key);
+            let key = |slot: &Slot| Key::new(remaining.row_at(*slot).key);
             slice.spans.extend(part.first().map(key).zip(part.last().map(key)));
-            for row in part.iter().map(|slot| left.row_at(*slot)) {
+            for row in part.iter().map(|slot| remaining.row_at(*slot)) {
                 bytes -= row.bytes();
                 slice.rows.push((Key::new(row.key), row.value.map(Bytes::copy_from_slice)));
             }
         }
         all.drain(first..end);
         all.drain(..wrapped);
-        (DeferredRows { bytes, ..left }.with_slots(all), slice)
+        (DeferredRows { bytes, ..remaining }.with_slots(all), slice)
     }
 
     /// Counts the rows from index `nth` onwards whose keys are less than `key`. Uses exponential search, so the cost is
@@ -341,20 +341,20 @@ mod tests {
     /// Simulates a series of flushes with keys from `draw`. Returns the mean number of rows that a slice writes to a
     /// page of 64 keys, and the maximum number of flushes for which a row stays deferred.
     fn simulate_flushes(mut draw: impl FnMut(u64) -> u64) -> (usize, u64) {
-        let mut waiting = DeferredRows::default();
+        let mut deferred = DeferredRows::default();
         let mut rows = 0;
         let mut pages = 0;
         let mut longest = 0;
         for flush in 1..200 {
             let keys: BTreeSet<_> = (0..400).map(|nth| draw(flush * 400 + nth).to_be_bytes()).collect();
             let run = Run::new(FlushNumber(flush), keys.iter().map(|key| (&key[..], None)));
-            let (left, slice) = waiting.add_run_and_take_slice(Arc::new(run), 0.12, (0, usize::MAX));
+            let (remaining, slice) = deferred.add_run_and_take_slice(Arc::new(run), 0.12, (0, usize::MAX));
             rows += slice.rows.len();
             pages += BTreeSet::from_iter(slice.rows.iter().map(|(key, _)| (&key[..]).get_u64() / 64)).len();
-            assert!(left.rows().is_sorted_by(|a, b| a.key < b.key));
-            assert_eq!(left.bytes(), left.rows().map(|row| row.bytes()).sum::<usize>());
-            longest = longest.max(flush - left.oldest_flush.unwrap().0);
-            waiting = left;
+            assert!(remaining.rows().is_sorted_by(|a, b| a.key < b.key));
+            assert_eq!(remaining.bytes(), remaining.rows().map(|row| row.bytes()).sum::<usize>());
+            longest = longest.max(flush - remaining.oldest_flush.unwrap().0);
+            deferred = remaining;
         }
         (rows / pages, longest)
     }

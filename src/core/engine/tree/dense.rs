@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The number of consecutive rows that are classified together as dense or scattered.
-const STRETCH_ROWS: Threshold<usize> = threshold!("dense-rows", 256);
+const DENSE_STRETCH_ROWS: Threshold<usize> = threshold!("dense-rows", 256);
 /// The number of leading rows that are sampled to classify a stretch. Checking all of them would make a deletion read
 /// every row one more time.
 const SAMPLE_ROWS: usize = 16;
@@ -27,7 +27,7 @@ const UNCHANGED_ROWS_MAX: usize = 4;
 /// Returns, for each of these sorted rows of [`Table::Data`], whether it is dense and should go directly into the
 /// B-tree. `before` is the state before the flush.
 pub fn find(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineError> {
-    let length = STRETCH_ROWS.get();
+    let length = DENSE_STRETCH_ROWS.get();
     let mut are_dense = vec![false; rows.len()];
     // Prefetch only the first leaf of each stretch, which is enough to recognise scattered rows.
     before.btree_table(Table::Data).prefetch(rows.chunks_exact(length).map(|stretch| &stretch[0].1[..]).collect())?;
@@ -43,7 +43,7 @@ pub fn find(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineErr
         probe!(Engine, "a flush writes neighbouring rows without a run");
         are_dense.fill(true);
         for key in before.deferred.keys_of_runs(&stretch[0].1, &stretch[stretch.len() - 1].1) {
-            if let Ok(nth) = stretch.binary_search_by(|(_, own, _)| own[..].cmp(key)) {
+            if let Ok(nth) = stretch.binary_search_by(|(_, changed, _)| changed[..].cmp(key)) {
                 are_dense[nth] = false;
             }
         }
@@ -55,11 +55,11 @@ pub fn find(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineErr
 fn is_dense(stretch: &[Row], before: &FlushedTables) -> Result<bool, EngineError> {
     let end = KeyRange::of_key(&stretch[stretch.len() - 1].1).end;
     let mut tree = before.btree_table(Table::Data).cursor(&stretch[0].1, &end);
-    let mut own = stretch.iter().map(|(_, key, _)| &key[..]).peekable();
+    let mut changed = stretch.iter().map(|(_, key, _)| &key[..]).peekable();
     let mut allowed = UNCHANGED_ROWS_MAX;
     while let Some((key, _)) = tree.peek()? {
-        while own.next_if(|own| *own < key).is_some() {}
-        if own.next_if_eq(&key).is_some() {
+        while changed.next_if(|changed| *changed < key).is_some() {}
+        if changed.next_if_eq(&key).is_some() {
             allowed += 1;
         } else if allowed == 0 {
             return Ok(false);

@@ -69,11 +69,11 @@ pub fn create_temp(
     path: &Path,
     fill: impl FnOnce(&Database) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
-    let aside = temp_path(path);
+    let temp = temp_path(path);
     let health = Arc::<DiskHealth>::default();
-    let database = create_database(disk.create(&aside).map_err(EngineError::disk)?, CACHE_BYTES, health.clone())?;
+    let database = create_database(disk.create(&temp).map_err(EngineError::disk)?, CACHE_BYTES, health.clone())?;
     fill(&database)?;
-    close(disk, &aside, database, &health)
+    close(disk, &temp, database, &health)
 }
 
 /// Closes `database` and syncs its file at `path`. redb writes when it is dropped and swallows any errors, so this also

@@ -126,9 +126,9 @@ impl Flush {
         let segment_bytes = tree.sizes.segment_bytes;
         // Move more deferred rows into the B-tree if they pin too much of the value log. A flush with few keys would
         // otherwise move only a few rows, however long its values are.
-        let kept_max = PINNED_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.bytes().1 / 2;
-        let must_hurry = tree.bytes_pinned_by_deferred() > kept_max;
-        planted!(DeferForLong, let must_hurry = false);
+        let pinned_bytes_max = PINNED_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.bytes().1 / 2;
+        let pins_too_much = tree.bytes_pinned_by_deferred() > pinned_bytes_max;
+        planted!(DeferForLong, let pins_too_much = false);
         let mut flush = Flush {
             number: tree.last_flush,
             base_tables,
@@ -138,7 +138,7 @@ impl Flush {
             phase,
             wal_position,
             gc_extents: Vec::new(),
-            slice_rows_min: if must_hurry { tree.sizes.segment_rows } else { 0 },
+            slice_rows_min: if pins_too_much { tree.sizes.segment_rows } else { 0 },
             tree_rows_max: usize::MAX,
             replaced_bytes: 0,
             steps_done_and_total: (0, 0),
@@ -146,8 +146,8 @@ impl Flush {
         };
         let (long, short): (Vec<_>, Vec<_>) = flush.rows.iter().partition(|row| flush.is_long(row));
         let in_tree = short.into_iter().map(row_cost).sum::<usize>() + long.len() * 2 * ROW_OVERHEAD_BYTES;
-        let apart = long.into_iter().map(row_cost).sum::<usize>();
-        flush.steps_done_and_total.1 = apart.div_ceil(flush.step_bytes()) + in_tree.div_ceil(flush.tree_step_bytes());
+        let in_value_log = long.into_iter().map(row_cost).sum::<usize>();
+        flush.steps_done_and_total.1 = in_value_log.div_ceil(flush.step_bytes()) + in_tree.div_ceil(flush.tree_step_bytes());
         flush
     }
 
@@ -175,10 +175,10 @@ impl Flush {
     }
 
     fn is_long(&self, (table, _, value): &Row) -> bool {
-        let least = INLINE_VALUE_BYTES_MAX.min(self.segment_bytes / INLINE_VALUE_DIVISOR);
+        let inline_bytes_max = INLINE_VALUE_BYTES_MAX.min(self.segment_bytes / INLINE_VALUE_DIVISOR);
         self.base_tables.value_log.is_some()
             && table.has_long_values()
-            && value.as_ref().is_some_and(|value| value.len() > least)
+            && value.as_ref().is_some_and(|value| value.len() > inline_bytes_max)
     }
 
     /// Selects the extents that are mostly garbage for collection by this flush.
@@ -332,11 +332,11 @@ impl Flush {
         }
         let share = by_rows.min(1.0 / DEFERRED_FLUSHES_MIN).max(by_bytes);
         let slice_max = self.tree_rows_max.saturating_sub(self.rows.len() - keys.len());
-        let (left, slice) =
+        let (remaining, slice) =
             self.base_tables.deferred.add_run_and_take_slice(run.clone(), share, (self.slice_rows_min, slice_max));
         probe!(
             Engine,
-            left.oldest_flush.is_some_and(|oldest| oldest < self.number),
+            remaining.oldest_flush.is_some_and(|oldest| oldest < self.number),
             "rows of several flushes are deferred"
         );
         let mut moved = Vec::from_iter(self.rows.drain(keys.clone()).zip(are_dense).filter(|(_, is_dense)| *is_dense));
@@ -345,13 +345,13 @@ impl Flush {
         self.are_dense = vec![false; keys.start];
         self.are_dense.extend(moved.iter().map(|(_, is_dense)| is_dense));
         self.rows.splice(keys.start..keys.start, moved.into_iter().map(|(row, _)| row));
-        (self.next_row, self.phase) = (0, FlushPhase::WriteTree(run, slice.spans, Arc::new(left)));
+        (self.next_row, self.phase) = (0, FlushPhase::WriteTree(run, slice.spans, Arc::new(remaining)));
         Ok(())
     }
 
     /// Writes about `bytes` of rows to redb in one transaction. Returns whether they were the last rows.
     fn write_tree(&mut self, tree: &mut Tree, mut bytes: usize) -> Result<bool, EngineError> {
-        let FlushPhase::WriteTree(run, spans, left) = &self.phase else { unreachable!("the steps before are done") };
+        let FlushPhase::WriteTree(run, spans, remaining) = &self.phase else { unreachable!("the steps before are done") };
         let fits = |row: &&Row| {
             let fits = bytes > 0;
             bytes = bytes.saturating_sub(row_cost(row));
@@ -366,14 +366,14 @@ impl Flush {
         let rows = (&self.rows[part.clone()], self.are_dense.get(part.start..).unwrap_or_default());
         self.replaced_bytes +=
             write_rows_prefetched(&transaction, rows, &self.base_tables, &mut tree.extents, &tree.health)?;
-        planted!(MarkTooSoon if !is_last, self.wal_position.into_iter().try_for_each(|mark| put_wal_position(&transaction, mark))?);
-        if let Some(mark) = self.wal_position.filter(|_| is_last) {
-            put_wal_position(&transaction, mark)?;
+        planted!(MarkTooSoon if !is_last, self.wal_position.into_iter().try_for_each(|position| put_wal_position(&transaction, position))?);
+        if let Some(position) = self.wal_position.filter(|_| is_last) {
+            put_wal_position(&transaction, position)?;
         }
         let mut free = Vec::new();
         if has_pointers && is_last {
-            let oldest = left.oldest_flush.unwrap_or(FlushNumber::MAX);
-            runs::save(self.number, run, (left.round_start, spans), &transaction).map_err(EngineError::disk)?;
+            let oldest = remaining.oldest_flush.unwrap_or(FlushNumber::MAX);
+            runs::save(self.number, run, (remaining.round_start, spans), &transaction).map_err(EngineError::disk)?;
             planted!(ForgetRuns, runs::remove_before(self.number, &transaction).map_err(EngineError::disk)?);
             runs::remove_before(oldest, &transaction).map_err(EngineError::disk)?;
             planted!(FreeDeferred, let oldest = FlushNumber::MAX);
@@ -399,7 +399,7 @@ impl Flush {
             planted!(RewriteWithoutFlushes, return Ok(()));
             rewrite.write(&self.rows, &self.base_tables)
         })?;
-        let tables = FlushedTables::open(&tree.database, left.clone(), self.base_tables.value_log.clone())?;
+        let tables = FlushedTables::open(&tree.database, remaining.clone(), self.base_tables.value_log.clone())?;
         tree.install_version(tables, free);
         Ok(true)
     }

@@ -82,8 +82,8 @@ impl FromStored for RowPreview {
         })
     }
 
-    fn from_summary(outline: ValueSummary) -> Option<RowPreview> {
-        Some(RowPreview::Summary(outline))
+    fn from_summary(summary: ValueSummary) -> Option<RowPreview> {
+        Some(RowPreview::Summary(summary))
     }
 }
 
@@ -95,9 +95,9 @@ impl FlushedTables {
         value_log: Option<Arc<ValueLog>>,
     ) -> Result<Arc<FlushedTables>, EngineError> {
         let transaction = Arc::new(database.begin_read().map_err(EngineError::disk)?);
-        let mut rows = open_rows(&transaction, Table::definition)?;
+        let mut rows = open_btree_tables(&transaction, Table::definition)?;
         rows.extend(TreeTable::open(&transaction, Table::Headers.definition(), Table::Headers)?);
-        let header_count = rows.get(Table::Headers as usize).map(|heads| heads.len()).transpose()?;
+        let header_count = rows.get(Table::Headers as usize).map(|headers| headers.len()).transpose()?;
         let index = Index::open(&transaction)?;
         let has_full_layout = read_format(&transaction)? == FORMAT_VERSION;
         Ok(Arc::new(FlushedTables { rows, deferred, value_log, header_count, index, has_full_layout }))
@@ -108,7 +108,7 @@ impl FlushedTables {
         database: &Database,
         definition: fn(Table) -> Definition,
     ) -> Result<Arc<FlushedTables>, EngineError> {
-        let rows = open_rows(&Arc::new(database.begin_read().map_err(EngineError::disk)?), definition)?;
+        let rows = open_btree_tables(&Arc::new(database.begin_read().map_err(EngineError::disk)?), definition)?;
         Ok(Arc::new(FlushedTables {
             rows,
             deferred: Arc::default(),
@@ -238,13 +238,13 @@ impl FlushedTables {
     }
 }
 
-fn open_rows(
+fn open_btree_tables(
     transaction: &Arc<ReadTransaction>,
     definition: fn(Table) -> Definition,
 ) -> Result<Vec<Arc<TreeTable>>, EngineError> {
     let open = |table: &Table| {
-        let lacks = || EngineError::Disk(format!("the file lacks the table {}", definition(*table)));
-        TreeTable::open(transaction, definition(*table), *table)?.ok_or_else(lacks)
+        let missing_table_error = || EngineError::Disk(format!("the file lacks the table {}", definition(*table)));
+        TreeTable::open(transaction, definition(*table), *table)?.ok_or_else(missing_table_error)
     };
     Table::ALL.iter().map(open).collect()
 }

@@ -132,7 +132,7 @@ impl Tree {
     /// Opens the value log and loads the deferred rows of the redb file at `path`, which must have a value log.
     pub fn open_value_log(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
         let path = value_log::value_log_path(path);
-        let error = |why: &str| EngineError::Disk(format!("{}: {why}", path.display()));
+        let error = |reason: &str| EngineError::Disk(format!("{}: {reason}", path.display()));
         let file = disk.open(&path).map_err(|found| match found.kind() {
             std::io::ErrorKind::NotFound => error("it is missing, and the long values with it"),
             _ => EngineError::disk(found),
@@ -296,11 +296,11 @@ impl Tree {
         self.flush.as_ref().map(Flush::progress)
     }
 
-    /// Starts a flush of `layers`, which must be ordered oldest first. `mark` is the WAL position of their last batch.
+    /// Starts a flush of `layers`, which must be ordered oldest first. `position` is the WAL position of their last batch.
     /// At most `tree_rows_max` rows are written to the B-tree.
-    pub fn begin_flush(&mut self, layers: &[Arc<Layer>], mark: WalPosition, tree_rows_max: usize) {
+    pub fn begin_flush(&mut self, layers: &[Arc<Layer>], position: WalPosition, tree_rows_max: usize) {
         assert!(!self.is_flushing(), "two flushes are under way");
-        let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(mark));
+        let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(position));
         flush.tree_rows_max = tree_rows_max;
         flush.select_garbage(self);
         self.flush = Some(flush);
@@ -340,23 +340,23 @@ impl Tree {
         Ok(Some(FlushProgress { has_batches, fraction_done: self.flush_progress() }))
     }
 
-    /// Durably writes the rows of `layers` in a single transaction, and records `mark` as their WAL position.
+    /// Durably writes the rows of `layers` in a single transaction, and records `position` as their WAL position.
     pub fn checkpoint<'a>(
         &mut self,
         layers: impl IntoIterator<Item = &'a Layer>,
-        mark: WalPosition,
-        occasion: CheckpointReason,
+        position: WalPosition,
+        reason: CheckpointReason,
     ) -> Result<(), EngineError> {
         // Abandon the flush in progress, which would otherwise overwrite these rows with older ones. Abandon any
         // rewrite too, because its copy would lack the rows that the flush has already written.
         if self.flush.take().is_some() {
             self.rewrite = None;
         }
-        let mut flush = Flush::begin(self, layers, Some(mark));
-        if let CheckpointReason::Startup { tree_rows_max } = occasion {
+        let mut flush = Flush::begin(self, layers, Some(position));
+        if let CheckpointReason::Startup { tree_rows_max } = reason {
             flush.tree_rows_max = tree_rows_max;
         }
-        let must_collect = matches!(occasion, CheckpointReason::Commit);
+        let must_collect = matches!(reason, CheckpointReason::Commit);
         planted!(CheckpointKeepsGarbage, let must_collect = false);
         if must_collect {
             flush.select_garbage(self);
@@ -407,8 +407,8 @@ impl Tree {
     }
 
     /// Records an observed ratio of file bytes to row bytes, keeping the lowest.
-    pub fn record_size_ratio(&mut self, density: f64) {
-        self.size_ratio = self.size_ratio.min(density);
+    pub fn record_size_ratio(&mut self, ratio: f64) {
+        self.size_ratio = self.size_ratio.min(ratio);
     }
 
     /// Returns whether [`Self::release`] would free any space.

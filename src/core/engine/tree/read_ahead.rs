@@ -143,19 +143,19 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
             return Ok(read.is_some());
         }
         for (pointer, index) in run {
-            let Ok((key, located)) = &mut self.window[*index] else { unreachable!("this row has a pointer") };
+            let Ok((key, slot)) = &mut self.window[*index] else { unreachable!("this row has a pointer") };
             let value = &buffer[(pointer.offset - first.offset) as usize..][..pointer.bytes as usize];
             if pointer.matches_hash(key, value) {
                 // Copy the value: a slice would pin the whole buffer, while the memory budget for responses counts only
                 // the value.
-                *located = ValueOrPointer::Value(Bytes::copy_from_slice(value));
+                *slot = ValueOrPointer::Value(Bytes::copy_from_slice(value));
             }
         }
         Ok(true)
     }
 
-    fn with_value(&self, (key, located): (Vec<u8>, ValueOrPointer)) -> Row<Bytes> {
-        let value = match located {
+    fn with_value(&self, (key, slot): (Vec<u8>, ValueOrPointer)) -> Row<Bytes> {
+        let value = match slot {
             ValueOrPointer::Value(value) => value,
             ValueOrPointer::Pointer(pointer) => self.tables.expect_value_log().read(self.table, &key, &pointer)?,
         };

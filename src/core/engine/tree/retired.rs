@@ -71,14 +71,14 @@ impl Retired {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Returns the memory in bytes that old views pin for deferred rows, in addition to what `present`, the current
+    /// Returns the memory in bytes that old views pin for deferred rows, in addition to what `current`, the current
     /// deferred rows, use.
-    pub fn bytes_of_deferred(&self, present: &DeferredRows) -> usize {
+    pub fn bytes_of_deferred(&self, current: &DeferredRows) -> usize {
         let mut runs = BTreeMap::new();
         let mut slots = 0;
         for tables in self.versions.values().filter_map(Weak::upgrade) {
             runs.extend(
-                tables.deferred.runs().filter(|(flush, _)| present.oldest_flush.is_none_or(|oldest| *flush < oldest)),
+                tables.deferred.runs().filter(|(flush, _)| current.oldest_flush.is_none_or(|oldest| *flush < oldest)),
             );
             slots += tables.deferred.bytes_of_slots();
         }
@@ -88,8 +88,8 @@ impl Retired {
     /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unreferenced`]
     /// would release it.
     pub fn has_unreferenced(&self) -> bool {
-        let mut states = self.extents.values().chain(self.files.iter().map(|file| &file.versions));
-        states.any(|states| !is_held_by_view(&self.versions, states))
+        let mut versions = self.extents.values().chain(self.files.iter().map(|file| &file.versions));
+        versions.any(|versions| !is_held_by_view(&self.versions, versions))
     }
 
     /// Closes the retired files that no view can read, and returns the offsets of the extents that none can read, in
@@ -98,13 +98,13 @@ impl Retired {
         self.versions.retain(|_, tables| tables.strong_count() > 0);
         self.files.retain(|file| is_held_by_view(&self.versions, &file.versions));
         self.extents
-            .extract_if(.., |_, states| !is_held_by_view(&self.versions, states))
+            .extract_if(.., |_, versions| !is_held_by_view(&self.versions, versions))
             .map(|(offset, _)| offset)
             .collect()
     }
 }
 
 /// Returns whether any view still holds a version in the range `wanted`.
-fn is_held_by_view(states: &BTreeMap<TreeVersion, Weak<FlushedTables>>, wanted: &Range<TreeVersion>) -> bool {
-    states.range(wanted.clone()).any(|(_, tables)| tables.strong_count() > 0)
+fn is_held_by_view(versions: &BTreeMap<TreeVersion, Weak<FlushedTables>>, wanted: &Range<TreeVersion>) -> bool {
+    versions.range(wanted.clone()).any(|(_, tables)| tables.strong_count() > 0)
 }

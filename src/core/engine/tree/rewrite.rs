@@ -38,7 +38,7 @@ use crate::{
 pub struct Rewrite {
     database: Database,
     /// The next row to copy: the index of its table in [`Table::ALL_IN_WAL`], and its key.
-    next: (usize, Vec<u8>),
+    next_row: (usize, Vec<u8>),
 }
 
 impl Rewrite {
@@ -50,7 +50,7 @@ impl Rewrite {
         health: &Arc<DiskHealth>,
     ) -> Result<Rewrite, EngineError> {
         let file = disk.create(&temp_path(path)).map_err(EngineError::disk)?;
-        Ok(Rewrite { database: create_database(file, cache_bytes, health.clone())?, next: (0, Vec::new()) })
+        Ok(Rewrite { database: create_database(file, cache_bytes, health.clone())?, next_row: (0, Vec::new()) })
     }
 
     /// Writes `rows` to the new file. Every flush must pass its rows here too, because the copy may already be past
@@ -65,19 +65,19 @@ impl Rewrite {
     pub fn copy_step(&mut self, old: &FlushedTables, mut bytes: usize) -> Result<bool, EngineError> {
         let mut rows = Vec::new();
         let tables = if old.header_count.is_some() { Table::ALL_IN_WAL } else { Table::ALL };
-        while let Some(&table) = tables.get(self.next.0).filter(|_| bytes > 0) {
-            let mut cursor = old.btree_table(table).cursor(&self.next.1, &[]);
+        while let Some(&table) = tables.get(self.next_row.0).filter(|_| bytes > 0) {
+            let mut cursor = old.btree_table(table).cursor(&self.next_row.1, &[]);
             while let Some((key, value)) = cursor.peek()?.filter(|_| bytes > 0) {
                 bytes = bytes.saturating_sub(ROW_OVERHEAD_BYTES + key.len() + value.len());
                 rows.push((table, Key::new(key), Some(Bytes::copy_from_slice(value))));
                 cursor.advance();
             }
-            self.next = match cursor.peek()? {
-                Some((key, _)) => (self.next.0, key.to_vec()),
-                None => (self.next.0 + 1, Vec::new()),
+            self.next_row = match cursor.peek()? {
+                Some((key, _)) => (self.next_row.0, key.to_vec()),
+                None => (self.next_row.0 + 1, Vec::new()),
             };
         }
-        self.write(&rows, old).map(|()| self.next.0 < tables.len())
+        self.write(&rows, old).map(|()| self.next_row.0 < tables.len())
     }
 
     /// Copies the engine's internal tables from `old`, commits the new file durably, and returns it.

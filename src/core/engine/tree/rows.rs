@@ -26,7 +26,7 @@ use crate::{
 const PREFETCHED_ROWS: Threshold<usize> = threshold!("flush-prefetch-rows", 256);
 
 /// Minimum number of rows that must be adjacent in the B-tree to be worth a bulk insert or removal.
-const NEIGHBOURS_MIN: Threshold<usize> = threshold!("cursor-rows", 16);
+const BULK_ROWS_MIN: Threshold<usize> = threshold!("cursor-rows", 16);
 
 /// The approximate overhead of a row in redb, in bytes, in addition to its key and value.
 pub const ROW_OVERHEAD_BYTES: usize = 64;
@@ -45,9 +45,9 @@ pub fn write_rows(
 ) -> Result<usize, EngineError> {
     let mut replaced_bytes = 0;
     for rows in rows.chunk_by(|a, b| a.0 == b.0) {
-        let mut open = transaction.open_table(rows[0].0.definition()).map_err(EngineError::disk)?;
+        let mut tree_table = transaction.open_table(rows[0].0.definition()).map_err(EngineError::disk)?;
         let mut reflagged = Vec::new();
-        let mut note = |nth: usize, old: Option<&[u8]>| {
+        let mut on_written = |nth: usize, old: Option<&[u8]>| {
             let (table, key, new) = &rows[nth];
             let new = new.as_deref();
             if index.is_some() && *table == Table::Data {
@@ -59,7 +59,7 @@ pub fn write_rows(
             replaced_bytes += old.map_or(0, |old| key.len() + old.len());
             on_change(*table, key, old, new)
         };
-        let lookups = write_table(&mut open, rows, &mut note)?;
+        let lookups = write_table(&mut tree_table, rows, &mut on_written)?;
         replaced_bytes += lookups * BLOCK_BYTES;
         if let Some(index) = index.filter(|_| !reflagged.is_empty()) {
             index.write(transaction, &reflagged)?;
@@ -73,21 +73,21 @@ type WritableTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
 type OnRowWritten<'a> = &'a mut dyn FnMut(usize, Option<&[u8]>) -> Result<(), EngineError>;
 
 /// Writes the rows of one table, and returns the number of B-tree lookups that this took.
-fn write_table(open: &mut WritableTable, rows: &[Row], note: OnRowWritten) -> Result<usize, EngineError> {
-    let neighbours_min = NEIGHBOURS_MIN.get();
+fn write_table(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWritten) -> Result<usize, EngineError> {
+    let bulk_rows_min = BULK_ROWS_MIN.get();
     let mut next = 0;
     let mut next_try = 0;
     let mut lookups = 0;
     while let Some((_, key, new)) = rows.get(next) {
-        if next >= next_try && rows.len() - next >= neighbours_min {
+        if next >= next_try && rows.len() - next >= bulk_rows_min {
             let first = next;
-            let note: OnRowWritten = &mut |nth, old| note(first + nth, old);
+            let on_written: OnRowWritten = &mut |nth, old| on_written(first + nth, old);
             next += match new {
-                Some(_) => insert_into_gap(open, &rows[first..], note)?,
-                None => remove_neighbours(open, &rows[first..], note)?,
+                Some(_) => insert_into_gap(tree_table, &rows[first..], on_written)?,
+                None => remove_adjacent_rows(tree_table, &rows[first..], on_written)?,
             };
             // A bulk attempt costs a lookup, so back off after one that found too few adjacent rows.
-            next_try = if next - first >= neighbours_min { next } else { next + neighbours_min };
+            next_try = if next - first >= bulk_rows_min { next } else { next + bulk_rows_min };
             if next > first {
                 lookups += 1;
                 continue;
@@ -98,11 +98,11 @@ fn write_table(open: &mut WritableTable, rows: &[Row], note: OnRowWritten) -> Re
             continue;
         });
         let old = match new {
-            Some(new) => open.insert(&key[..], &new[..]),
-            None => open.remove(&key[..]),
+            Some(new) => tree_table.insert(&key[..], &new[..]),
+            None => tree_table.remove(&key[..]),
         };
         let old = old.map_err(EngineError::disk)?;
-        note(next, old.as_ref().map(|old| old.value()))?;
+        on_written(next, old.as_ref().map(|old| old.value()))?;
         next += 1;
         lookups += 1;
     }
@@ -111,16 +111,16 @@ fn write_table(open: &mut WritableTable, rows: &[Row], note: OnRowWritten) -> Re
 
 /// Bulk-inserts the leading rows, if enough of them are new and have no existing row between them. Returns how many
 /// were inserted. A cursor fills each leaf completely, whereas `insert` splits leaves in the middle.
-fn insert_into_gap(open: &mut WritableTable, rows: &[Row], note: OnRowWritten) -> Result<usize, EngineError> {
-    let mut gap = open.lower_bound_mut(Bound::Included(&rows[0].1[..])).map_err(EngineError::disk)?;
+fn insert_into_gap(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWritten) -> Result<usize, EngineError> {
+    let mut gap = tree_table.lower_bound_mut(Bound::Included(&rows[0].1[..])).map_err(EngineError::disk)?;
     let end = gap.peek_next().map_err(EngineError::disk)?.map(|(key, _)| Key::new(key.value()));
     let fits = |(_, key, new): &&Row| new.is_some() && end.as_ref().is_none_or(|end| key < end);
-    let count = Some(rows.iter().take_while(fits).count()).filter(|count| *count >= NEIGHBOURS_MIN.get()).unwrap_or(0);
+    let count = Some(rows.iter().take_while(fits).count()).filter(|count| *count >= BULK_ROWS_MIN.get()).unwrap_or(0);
     probe!(Engine, count > 0, "a flush fills new leaves with neighbouring rows");
     for (nth, (_, key, new)) in rows[..count].iter().enumerate() {
         let new = new.as_deref().expect("only such rows were counted");
         gap.insert_before(&key[..], new).map_err(|error| EngineError::Disk(error.to_string()))?;
-        note(nth, None)?;
+        on_written(nth, None)?;
     }
     gap.close().map_err(EngineError::disk)?;
     Ok(count)
@@ -128,26 +128,26 @@ fn insert_into_gap(open: &mut WritableTable, rows: &[Row], note: OnRowWritten) -
 
 /// Applies the leading deletions in bulk, up to the first existing row that is not being deleted. Returns how many were
 /// applied. `retain_in` frees whole leaves, whereas `remove` and a cursor modify a leaf for each row.
-fn remove_neighbours(open: &mut WritableTable, rows: &[Row], note: OnRowWritten) -> Result<usize, EngineError> {
+fn remove_adjacent_rows(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWritten) -> Result<usize, EngineError> {
     planted!(FlushNoRemovals, return Ok(0));
     let first = &rows[0].1[..];
-    let mut tree = open.range(first..).map_err(EngineError::disk)?;
+    let mut tree = tree_table.range(first..).map_err(EngineError::disk)?;
     let mut next = tree.next().transpose().map_err(EngineError::disk)?;
     let mut count = 0;
     for (_, key, _) in rows.iter().take_while(|(_, _, new)| new.is_none()) {
         match &next {
             Some((other, _)) if *other.value() < **key => break,
             Some((own, old)) if *own.value() == **key => {
-                note(count, Some(old.value()))?;
+                on_written(count, Some(old.value()))?;
                 next = tree.next().transpose().map_err(EngineError::disk)?;
             }
-            _ => note(count, None)?,
+            _ => on_written(count, None)?,
         }
         count += 1;
     }
     drop((next, tree));
     probe!(Engine, count > 1, "a flush removes neighbouring rows together");
-    open.retain_in(first..=&rows[count - 1].1[..], |_, _| false).map_err(EngineError::disk)?;
+    tree_table.retain_in(first..=&rows[count - 1].1[..], |_, _| false).map_err(EngineError::disk)?;
     Ok(count)
 }
 

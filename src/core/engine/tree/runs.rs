@@ -33,9 +33,9 @@ use crate::{
 pub const RUNS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
 /// The redb table that maps each flush number to the flush that started the current sweep over the deferred rows
 /// ([`DeferredRows::round_start`]), and to the key spans of the deferred rows that it moved into the B-tree.
-pub const SLICES: TableDefinition<u64, (u64, Vec<Keys>)> = TableDefinition::new("slices");
+pub const SLICES: TableDefinition<u64, (u64, Vec<SpanKeys>)> = TableDefinition::new("slices");
 
-type Keys = (&'static [u8], &'static [u8]);
+type SpanKeys = (&'static [u8], &'static [u8]);
 
 /// The size in bytes of a stored chunk of a run. It is slightly below a power of two, because redb rounds a page up to
 /// one.
@@ -53,28 +53,28 @@ pub fn last_flush(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Er
 
 /// Loads the deferred rows of a file. Returns `None` if its runs exceed `bytes_max` bytes.
 pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Option<DeferredRows>, redb::Error> {
-    let (table, mut encoded, mut sliced) = (transaction.open_table(RUNS)?, BTreeMap::<_, Vec<u8>>::new(), Vec::new());
-    for piece in table.iter()? {
-        let (key, piece) = piece?;
+    let (table, mut encoded, mut flushes_with_slice) = (transaction.open_table(RUNS)?, BTreeMap::<_, Vec<u8>>::new(), Vec::new());
+    for chunk in table.iter()? {
+        let (key, chunk) = chunk?;
         let (flush, nth) = key.value();
-        let is_sliced = nth == END_MARKER_CHUNK;
-        planted!(ForgetSlices, let is_sliced = false);
-        if is_sliced {
-            sliced.push(flush);
+        let has_slice = nth == END_MARKER_CHUNK;
+        planted!(ForgetSlices, let has_slice = false);
+        if has_slice {
+            flushes_with_slice.push(flush);
         }
-        if nth.is_multiple_of(READ_AHEAD_CHUNKS) && piece.value().len() == CHUNK_BYTES.get() {
+        if nth.is_multiple_of(READ_AHEAD_CHUNKS) && chunk.value().len() == CHUNK_BYTES.get() {
             for next in nth + 1..=nth + READ_AHEAD_CHUNKS {
                 OnMiss::ReadAhead.run(|| table.get((flush, next))).transpose()?;
             }
         }
-        let Some(bytes_left) = bytes_max.checked_sub(piece.value().len()) else { return Ok(None) };
+        let Some(bytes_left) = bytes_max.checked_sub(chunk.value().len()) else { return Ok(None) };
         bytes_max = bytes_left;
-        encoded.entry(FlushNumber(flush)).or_default().extend_from_slice(piece.value());
+        encoded.entry(FlushNumber(flush)).or_default().extend_from_slice(chunk.value());
         // Trim the previous run's buffer, whose spare capacity could otherwise double the memory used.
         encoded.range_mut(..FlushNumber(flush)).next_back().into_iter().for_each(|(_, run)| run.shrink_to_fit());
     }
     let runs = encoded.into_iter().map(|(flush, bytes)| Run::decode(flush, bytes).ok_or_else(truncated_run_error));
-    still_deferred(transaction, runs.collect::<Result<_, _>>()?, &sliced).map(Some)
+    still_deferred(transaction, runs.collect::<Result<_, _>>()?, &flushes_with_slice).map(Some)
 }
 
 fn truncated_run_error() -> redb::Error {
@@ -86,7 +86,7 @@ fn truncated_run_error() -> redb::Error {
 pub fn still_deferred(
     transaction: &ReadTransaction,
     runs: Vec<Run>,
-    sliced: &[u64],
+    flushes_with_slice: &[u64],
 ) -> Result<DeferredRows, redb::Error> {
     let table = match transaction.open_table(SLICES) {
         Err(TableError::TableDoesNotExist(_)) => return Ok(DeferredRows::from_runs(runs, &[], FlushNumber(0))),
@@ -94,7 +94,7 @@ pub fn still_deferred(
     };
     let mut slices = Vec::new();
     let mut round = 0;
-    for &flush in sliced {
+    for &flush in flushes_with_slice {
         let Some(slice) = table.get(flush)? else { continue };
         let (after, spans) = slice.value();
         round = after;
@@ -107,7 +107,7 @@ pub fn still_deferred(
 /// chunk per run in memory.
 pub struct RunMerger {
     /// The next row of each run, ordered by key and then newest run first.
-    next: BTreeMap<(Key, Reverse<u64>), (Option<Bytes>, RunReader)>,
+    next_rows: BTreeMap<(Key, Reverse<u64>), (Option<Bytes>, RunReader)>,
 }
 
 /// The read position in a stored run: its buffered bytes, and the next chunk to load.
@@ -120,7 +120,7 @@ struct RunReader {
 impl RunMerger {
     pub fn new(transaction: &ReadTransaction) -> Result<RunMerger, redb::Error> {
         let table = transaction.open_table(RUNS)?;
-        let mut merge = RunMerger { next: BTreeMap::new() };
+        let mut merge = RunMerger { next_rows: BTreeMap::new() };
         let mut first = 0;
         while let Some((key, _)) = table.range((first, 0)..)?.next().transpose()? {
             let (flush, _) = key.value();
@@ -135,7 +135,7 @@ impl RunMerger {
     pub fn take(&mut self, transaction: &ReadTransaction, rows_max: usize) -> Result<Vec<rows::Row>, redb::Error> {
         let table = transaction.open_table(RUNS)?;
         let mut rows = Vec::<rows::Row>::new();
-        while let Some(first) = self.next.first_entry() {
+        while let Some(first) = self.next_rows.first_entry() {
             let is_replaced = rows.last().is_some_and(|(_, last, _)| *last == first.key().0);
             if rows.len() == rows_max && !is_replaced {
                 break;
@@ -161,13 +161,13 @@ impl RunMerger {
                 let key = Key::new(row.key);
                 let value = row.value.map(Bytes::copy_from_slice);
                 reader.bytes.advance(row.bytes());
-                self.next.insert((key, Reverse(flush)), (value, reader));
+                self.next_rows.insert((key, Reverse(flush)), (value, reader));
                 return Ok(());
             }
-            let Some(piece) = table.get((flush, reader.next_chunk))? else {
+            let Some(chunk) = table.get((flush, reader.next_chunk))? else {
                 return if reader.bytes.is_empty() { Ok(()) } else { Err(truncated_run_error()) };
             };
-            reader.bytes.extend_from_slice(piece.value());
+            reader.bytes.extend_from_slice(chunk.value());
             reader.next_chunk += 1;
         }
     }
@@ -182,8 +182,8 @@ pub fn save(
     transaction: &WriteTransaction,
 ) -> Result<(), redb::Error> {
     let mut runs = transaction.open_table(RUNS)?;
-    for (nth, piece) in (0..).zip(run.encoded().chunks(CHUNK_BYTES.get())) {
-        runs.insert((flush, nth), piece)?;
+    for (nth, chunk) in (0..).zip(run.encoded().chunks(CHUNK_BYTES.get())) {
+        runs.insert((flush, nth), chunk)?;
     }
     if !slice.is_empty() {
         runs.insert((flush, END_MARKER_CHUNK), &[][..])?;

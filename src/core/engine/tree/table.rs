@@ -24,7 +24,7 @@ use crate::{
 
 /// The initial and the maximum number of leaves that a scan reads ahead at an uncached leaf. The number doubles with
 /// each miss, so that a short scan wastes few reads.
-const LEAVES_AHEAD: (usize, usize) = (4, 64);
+const READ_AHEAD_LEAVES: (usize, usize) = (4, 64);
 
 pub type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
 type Guard = OwnedAccessGuard<&'static [u8]>;
@@ -40,7 +40,7 @@ pub struct TreeTable {
     definition: Definition,
     transaction: Arc<ReadTransaction>,
     /// The handle for prefetching, opened at the first cache miss. It is not kept if `rows` is `None`.
-    pages: OnceLock<PageLoader>,
+    page_loader: OnceLock<PageLoader>,
 }
 
 fn is_one_long_row(rows: &Rows) -> Result<bool, StorageError> {
@@ -60,7 +60,7 @@ impl TreeTable {
         };
         let rows = (!is_one_long_row(&rows).map_err(EngineError::disk)?).then_some(rows);
         let transaction = transaction.clone();
-        Ok(Some(Arc::new(TreeTable { rows, logical_table, definition, transaction, pages: OnceLock::new() })))
+        Ok(Some(Arc::new(TreeTable { rows, logical_table, definition, transaction, page_loader: OnceLock::new() })))
     }
 
     pub fn len(&self) -> Result<u64, EngineError> {
@@ -114,22 +114,22 @@ impl TreeTable {
             range: None,
             row: None,
             is_consumed: true,
-            read_ahead_leaves: LEAVES_AHEAD.0,
+            read_ahead_leaves: READ_AHEAD_LEAVES.0,
         }
     }
 
     /// Loads the leaves that hold `keys` into the caches. `keys` must be sorted. Blocks on the disk, but the reads run
     /// concurrently.
     pub fn prefetch(&self, keys: Vec<&[u8]>) -> Result<(), EngineError> {
-        self.with_pages(|pages| pages.prefetch(keys))
+        self.with_page_loader(|pages| pages.prefetch(keys))
     }
 
-    fn with_pages(&self, read: impl FnOnce(&PageLoader) -> Result<(), EngineError>) -> Result<(), EngineError> {
-        if let Some(pages) = self.pages.get() {
+    fn with_page_loader(&self, read: impl FnOnce(&PageLoader) -> Result<(), EngineError>) -> Result<(), EngineError> {
+        if let Some(pages) = self.page_loader.get() {
             return read(pages);
         }
         let pages = PageLoader::open(&self.transaction, self.definition)?;
-        if self.rows.is_some() { read(self.pages.get_or_init(|| pages)) } else { read(&pages) }
+        if self.rows.is_some() { read(self.page_loader.get_or_init(|| pages)) } else { read(&pages) }
     }
 }
 
@@ -202,8 +202,8 @@ impl Cursor {
         let table = self.table.logical_table;
         let scan_end = Some(rest.end.clone());
         BlockingMode::ensure_may_block(CacheMiss { table, key: rest.start.clone(), is_in_value_log: false, scan_end })?;
-        self.table.with_pages(|pages| pages.read_ahead(&rest, self.order, self.read_ahead_leaves))?;
-        self.read_ahead_leaves = LEAVES_AHEAD.1.min(2 * self.read_ahead_leaves);
+        self.table.with_page_loader(|pages| pages.read_ahead(&rest, self.order, self.read_ahead_leaves))?;
+        self.read_ahead_leaves = READ_AHEAD_LEAVES.1.min(2 * self.read_ahead_leaves);
         self.read_next()
     }
 }

@@ -12,18 +12,18 @@ pub const WAL_POSITION: TableDefinition<(), (u64, u64)> = TableDefinition::new("
 /// The redb table that counts startups, so that each one can resume the WAL with a unique record.
 pub const START_COUNT: TableDefinition<(), u64> = TableDefinition::new("starts");
 
-/// Initialises a new file with its tables, the WAL position `mark` and the plain format.
-pub fn initialise(transaction: &WriteTransaction, mark: WalPosition) -> Result<(), EngineError> {
+/// Initialises a new file with its tables, the WAL `position` and the plain format.
+pub fn initialise(transaction: &WriteTransaction, position: WalPosition) -> Result<(), EngineError> {
     for table in Table::ALL {
         transaction.open_table(table.definition()).map_err(EngineError::disk)?;
     }
-    put_wal_position(transaction, mark)?;
+    put_wal_position(transaction, position)?;
     put_format(transaction, PLAIN_FORMAT)
 }
 
-pub fn put_wal_position(transaction: &WriteTransaction, mark: WalPosition) -> Result<(), EngineError> {
-    let mut marks = transaction.open_table(WAL_POSITION).map_err(EngineError::disk)?;
-    marks.insert((), (mark.number.0, mark.checksum)).map(drop).map_err(EngineError::disk)
+pub fn put_wal_position(transaction: &WriteTransaction, position: WalPosition) -> Result<(), EngineError> {
+    let mut table = transaction.open_table(WAL_POSITION).map_err(EngineError::disk)?;
+    table.insert((), (position.number.0, position.checksum)).map(drop).map_err(EngineError::disk)
 }
 
 /// Returns the WAL position of the last batch that the redb file contains.

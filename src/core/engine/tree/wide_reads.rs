@@ -9,10 +9,10 @@ use crate::probe::probe;
 const WINDOW_BYTES: u64 = 128 << 10;
 /// Maximum distance in bytes at which a page counts as adjacent to an earlier read. Some distance is allowed because
 /// branch pages lie between the leaves.
-const DISTANCE_MAX: u64 = 8 << 10;
+const ADJACENT_DISTANCE_BYTES_MAX: u64 = 8 << 10;
 /// The number of recent reads that are remembered. Several scans may run concurrently, and a bulk load may have
 /// interleaved several ranges.
-const RECENT_MAX: usize = 32;
+const RECENT_READS_MAX: usize = 32;
 
 /// The byte ranges that scans have recently started to read from one file, used to detect sequential access.
 #[derive(Debug, Default)]
@@ -23,19 +23,19 @@ impl WideReads {
     /// read, and otherwise only the page.
     pub fn widen(&mut self, page: Range<u64>) -> Range<u64> {
         let is_near =
-            |read: &Range<u64>| read.start <= page.end + DISTANCE_MAX && page.start <= read.end + DISTANCE_MAX;
+            |read: &Range<u64>| read.start <= page.end + ADJACENT_DISTANCE_BYTES_MAX && page.start <= read.end + ADJACENT_DISTANCE_BYTES_MAX;
         // Ignore an earlier read of this same page. A scan also misses a page whose read is still in flight, which is
         // no evidence of sequential access.
         let read = match self.0.iter().position(|read| *read != page && is_near(read)) {
-            Some(place) => {
+            Some(index) => {
                 probe!(Engine, "a scan reads neighbouring leaves at once");
-                self.0.remove(place);
+                self.0.remove(index);
                 page.start / WINDOW_BYTES * WINDOW_BYTES..page.end.next_multiple_of(WINDOW_BYTES)
             }
             None => page,
         };
         self.0.retain(|earlier| *earlier != read);
-        self.0.truncate(RECENT_MAX - 1);
+        self.0.truncate(RECENT_READS_MAX - 1);
         self.0.push_front(read.clone());
         read
     }

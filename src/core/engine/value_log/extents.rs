@@ -97,10 +97,10 @@ impl Extents {
     /// Returns the offset of the first unused range with room for `bytes` bytes, which may be at the end of the file.
     pub fn find_gap(&self, bytes: u64) -> u64 {
         let used = self.used.iter().map(|(offset, extent)| (*offset, extent.bytes));
-        let mut taken: Vec<_> = used.chain(self.free.iter().map(|(offset, bytes)| (*offset, *bytes))).collect();
-        taken.sort();
+        let mut occupied: Vec<_> = used.chain(self.free.iter().map(|(offset, bytes)| (*offset, *bytes))).collect();
+        occupied.sort();
         let mut end = 0;
-        for (offset, length) in taken {
+        for (offset, length) in occupied {
             if offset >= end + bytes {
                 probe!(DiskSpace, "long values are written where others were");
                 break;

@@ -37,7 +37,7 @@ use crate::{
 const TAG: [u8; 2] = [0xff, 0];
 /// The byte after [`TAG`] that marks an escaped inline value. No value is stored at offset zero, so an encoded pointer
 /// never starts with this byte.
-const ESCAPED: u8 = 0;
+const ESCAPED_VALUE_BYTE: u8 = 0;
 /// The size of a record's header: table id, key length and value length.
 pub const RECORD_HEADER_BYTES: usize = 1 + 4 + 4;
 
@@ -60,7 +60,7 @@ impl RowPreview {
     pub fn bytes(&self) -> usize {
         match self {
             RowPreview::Whole(row) => row.len(),
-            RowPreview::Summary(outline) => outline.bytes,
+            RowPreview::Summary(summary) => summary.bytes,
         }
     }
 }
@@ -113,7 +113,7 @@ impl StoredValue<'_> {
     pub fn parse(row: &[u8]) -> Result<StoredValue<'_>, EngineError> {
         match row.strip_prefix(&TAG) {
             None => Ok(StoredValue::Value(row)),
-            Some([ESCAPED, value @ ..]) => Ok(StoredValue::Value(value)),
+            Some([ESCAPED_VALUE_BYTE, value @ ..]) => Ok(StoredValue::Value(value)),
             Some(pointer) => postcard::from_bytes(pointer)
                 .map(StoredValue::Pointer)
                 .map_err(|error| EngineError::CorruptRow(format!("the place of a value: {error}"))),
@@ -123,7 +123,7 @@ impl StoredValue<'_> {
 
 /// Encodes a value for inline storage in redb, escaping it if it could be mistaken for a pointer.
 pub fn escape(value: Bytes) -> Bytes {
-    if value.starts_with(&TAG) { [&TAG[..], &[ESCAPED], &value].concat().into() } else { value }
+    if value.starts_with(&TAG) { [&TAG[..], &[ESCAPED_VALUE_BYTE], &value].concat().into() } else { value }
 }
 
 pub fn record_bytes(key: &[u8], value_bytes: usize) -> u64 {
@@ -158,10 +158,10 @@ impl Record<'_> {
     /// Parses the record at the start of `bytes`, which were read from `offset`. If the record is incomplete, the error
     /// is the number of bytes needed, as far as that is known.
     fn parse(bytes: &[u8], offset: u64) -> Result<Record<'_>, usize> {
-        let (mut head, rest) = bytes.split_at_checked(RECORD_HEADER_BYTES).ok_or(RECORD_HEADER_BYTES)?;
-        let table = *Table::ALL.get(head.get_u8() as usize).ok_or(usize::MAX)?;
-        let key_bytes = head.get_u32_le() as usize;
-        let value_bytes = head.get_u32_le() as usize;
+        let (mut header, rest) = bytes.split_at_checked(RECORD_HEADER_BYTES).ok_or(RECORD_HEADER_BYTES)?;
+        let table = *Table::ALL.get(header.get_u8() as usize).ok_or(usize::MAX)?;
+        let key_bytes = header.get_u32_le() as usize;
+        let value_bytes = header.get_u32_le() as usize;
         let both = rest.get(..key_bytes + value_bytes).ok_or(RECORD_HEADER_BYTES + key_bytes + value_bytes)?;
         let (key, value) = both.split_at(key_bytes);
         Ok(Record { table, key, value, offset: offset + (RECORD_HEADER_BYTES + key_bytes) as u64 })
@@ -235,12 +235,12 @@ impl ValueLog {
         if pointers.len() > 1 {
             pointers.iter().for_each(|pointer| self.read_ahead(pointer.offset, pointer.bytes.into()));
         }
-        let mut piece = Vec::new();
+        let mut chunk = Vec::new();
         for pointer in pointers {
             let bytes = pointer.bytes as usize;
             for start in (0..bytes).step_by(PREFETCH_CHUNK_BYTES) {
-                piece.resize(PREFETCH_CHUNK_BYTES.min(bytes - start), 0);
-                self.is_readable(self.file.read_at(pointer.offset + start as u64, &mut piece))?;
+                chunk.resize(PREFETCH_CHUNK_BYTES.min(bytes - start), 0);
+                self.is_readable(self.file.read_at(pointer.offset + start as u64, &mut chunk))?;
             }
         }
         Ok(())
@@ -252,14 +252,14 @@ impl ValueLog {
         let offset = pointer.record_offset(key);
         let mut bytes = vec![0; pointer.record_bytes(key) as usize];
         let is_readable = self.is_readable(self.file.read_at(offset, &mut bytes))?;
-        let is_own =
+        let is_expected =
             |record: Record| (record.table, record.key, record.value.len()) == (table, key, pointer.bytes as usize);
-        let has_head = Record::parse(&bytes, offset).is_ok_and(is_own);
+        let has_valid_header = Record::parse(&bytes, offset).is_ok_and(is_expected);
         let value = Bytes::from(bytes).slice((pointer.offset - offset) as usize..);
         if !is_readable || !pointer.matches_hash(key, &value) {
             return Err(self.report_corruption(table, key, pointer));
         }
-        if !has_head {
+        if !has_valid_header {
             self.report_corruption(table, key, pointer);
         }
         Ok(value)
@@ -342,24 +342,24 @@ impl ValueLog {
     }
 
     /// Passes the records of an extent to `take`, stopping at a corrupt record header or a bad sector. Reads in chunks
-    /// of `piece_bytes`, or of one record if that is larger, and calls `take` once per chunk.
+    /// of `chunk_bytes`, or of one record if that is larger, and calls `take` once per chunk.
     pub fn read_records(
         &self,
         mut extent: Range<u64>,
-        piece_bytes: usize,
+        chunk_bytes: usize,
         mut take: impl FnMut(Vec<Record<'_>>) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
-        let mut piece = Vec::new();
+        let mut chunk = Vec::new();
         let mut needed = RECORD_HEADER_BYTES;
         while needed as u64 <= extent.end - extent.start {
             let offset = extent.start;
-            piece.resize(needed.max(piece_bytes).min((extent.end - offset) as usize), 0);
-            if !self.is_readable(self.file.read_at(offset, &mut piece))? {
+            chunk.resize(needed.max(chunk_bytes).min((extent.end - offset) as usize), 0);
+            if !self.is_readable(self.file.read_at(offset, &mut chunk))? {
                 break;
             }
             let mut records = Vec::new();
             needed = loop {
-                match Record::parse(&piece[(extent.start - offset) as usize..], extent.start) {
+                match Record::parse(&chunk[(extent.start - offset) as usize..], extent.start) {
                     Ok(record) => {
                         extent.start = record.offset + record.value.len() as u64;
                         records.push(record);

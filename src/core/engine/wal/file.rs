@@ -48,7 +48,7 @@ use crate::{
 pub const HEADER_BYTES: usize = 4096;
 
 /// Maximum capacity in bytes of a write buffer that is kept for reuse.
-const SPARE_BYTES_MAX: usize = 1 << 20;
+const SPARE_BUFFER_BYTES_MAX: usize = 1 << 20;
 
 /// A position in the WAL, immediately after a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,15 +145,15 @@ impl WalFile {
         Ok(decode_header(&bytes).is_some_and(|number| number > 0))
     }
 
-    /// Opens the WAL at `path`, and returns it with the batches after `held`, the position up to which redb has them.
+    /// Opens the WAL at `path`, and returns it with the batches after `flushed`, the position up to which redb has them.
     /// The caller must checkpoint those batches or call [`Self::resume`] before it appends anything.
     pub fn open(
         disk: &dyn Disk,
         path: &Path,
-        held: WalPosition,
+        flushed: WalPosition,
     ) -> Result<(WalFile, Vec<RecoveredSegment>), EngineError> {
         disk.disable_copy_on_write(path).map_err(EngineError::disk)?;
-        match Self::read(disk, path, held)? {
+        match Self::read(disk, path, flushed)? {
             (wal, found, true) => Ok((wal, found)),
             (.., false) => Err(missing_batches_error(path)),
         }
@@ -164,7 +164,7 @@ impl WalFile {
     pub fn read(
         disk: &dyn Disk,
         path: &Path,
-        held: WalPosition,
+        flushed: WalPosition,
     ) -> Result<(WalFile, Vec<RecoveredSegment>, bool), EngineError> {
         let error = |what: &str| EngineError::Disk(format!("{}: {what}", path.display()));
         let file = disk.open(path).map_err(|found| match found.kind() {
@@ -174,11 +174,11 @@ impl WalFile {
         file.advise_random_access();
         let mut bytes = vec![0; file.len().map_err(EngineError::disk)? as usize];
         file.read_at(0, &mut bytes).map_err(EngineError::disk)?;
-        let lacks = || missing_batches_error(path);
-        let (head, segments) =
-            bytes.split_at_checked(HEADER_BYTES).filter(|(_, segments)| !segments.is_empty()).ok_or_else(lacks)?;
+        let truncated_error = || missing_batches_error(path);
+        let (header, segments) =
+            bytes.split_at_checked(HEADER_BYTES).filter(|(_, segments)| !segments.is_empty()).ok_or_else(truncated_error)?;
         let segment_bytes = segments.len() / 2;
-        let durable = decode_header(head).unwrap_or(u64::MAX);
+        let durable = decode_header(header).unwrap_or(u64::MAX);
         let segments: [&[u8]; 2] = segments.split_at(segment_bytes).into();
         let file = Arc::from(file);
         let offset = segment_bytes;
@@ -190,7 +190,7 @@ impl WalFile {
             offset,
             segment_bytes,
             segment_limit,
-            last_position: held,
+            last_position: flushed,
             is_synced: false,
             unwritten,
             spare_buffer,
@@ -219,8 +219,8 @@ impl WalFile {
                 unsynced,
             });
         }
-        let is_whole = wal.last_position.number.0 >= durable;
-        Ok((wal, found, is_whole))
+        let is_complete = wal.last_position.number.0 >= durable;
+        Ok((wal, found, is_complete))
     }
 
     /// Resumes appending after the recovered records in `found` by writing `first`, which must differ from what any
@@ -287,7 +287,7 @@ impl WalFile {
 
     /// Keeps the buffer of written records for reuse, because a new vector would be copied each time it grows.
     pub fn recycle_buffer(&mut self, PendingRecords { mut records, .. }: PendingRecords) {
-        if records.capacity() <= SPARE_BYTES_MAX {
+        if records.capacity() <= SPARE_BUFFER_BYTES_MAX {
             records.clear();
             self.spare_buffer = records;
         }
@@ -346,15 +346,15 @@ fn next_records(segments: [&[u8]; 2], last: WalPosition) -> Option<(usize, Vec<R
 
 /// Encodes the WAL header, which marks all batches up to `number` as durable.
 fn encode_header(number: u64) -> Vec<u8> {
-    let mut head = Vec::new();
-    head.put_u64_le(number);
-    head.put_u64_le(checksum(0, &number.to_le_bytes()));
-    head
+    let mut header = Vec::new();
+    header.put_u64_le(number);
+    header.put_u64_le(checksum(0, &number.to_le_bytes()));
+    header
 }
 
 /// Decodes the number of the last durable batch from the WAL header. Returns `None` if the header is corrupt.
-pub fn decode_header(mut head: &[u8]) -> Option<u64> {
-    let number = head.get_u64_le();
-    let found = head.get_u64_le();
+pub fn decode_header(mut header: &[u8]) -> Option<u64> {
+    let number = header.get_u64_le();
+    let found = header.get_u64_le();
     (found == checksum(0, &number.to_le_bytes())).then_some(number)
 }

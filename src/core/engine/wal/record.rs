@@ -109,8 +109,8 @@ pub fn encode(
     for (table, rows) in changes {
         record.put_u8(*table as u8);
         record.put_u32_le(rows.len() as u32);
-        for (place, (key, value)) in rows.iter().enumerate() {
-            let reference = references.next_if(|(referring, _)| *table == Table::Data && *referring == place);
+        for (index, (key, value)) in rows.iter().enumerate() {
+            let reference = references.next_if(|(referring, _)| *table == Table::Data && *referring == index);
             let flags =
                 if key.is_new { NEW_KEY_FLAG } else { 0 } | if reference.is_some() { REFERENCE_FLAG } else { 0 };
             record.put_u32_le(key.len() as u32 | flags);
@@ -174,13 +174,13 @@ impl Record<'_> {
                     flags & NEW_KEY_FLAG != 0,
                 );
                 if flags & REFERENCE_FLAG != 0 {
-                    let own = take(&mut bytes, INLINE_PREFIX_BYTES as u32)?;
+                    let prefix = take(&mut bytes, INLINE_PREFIX_BYTES as u32)?;
                     let entry = take(&mut bytes, 16)?.try_into().ok()?;
                     let source = EntryPosition { entry, bytes_after: bytes.try_get_u32_le().ok()? };
                     let entry = source.entry(&changes, |key| earlier.get(&Table::Log)?.get(key))?;
                     let referenced =
                         source.referenced_bytes(entry, (value as usize).checked_sub(INLINE_PREFIX_BYTES)?)?;
-                    rows.insert(key, Some([own, referenced].concat().into()));
+                    rows.insert(key, Some([prefix, referenced].concat().into()));
                     continue;
                 }
                 let is_removed = value == DELETED_LENGTH;

@@ -36,16 +36,16 @@ pub fn resolve_hints<'a>(
 ) -> References {
     let Some(rows) = changes.get(&Table::Data) else { return References::new() };
     let mut last: Option<(LogKey, Option<&Bytes>)> = None;
-    hints.retain_mut(|(place, source)| {
+    hints.retain_mut(|(index, source)| {
         last = last.filter(|(known, _)| *known == source.entry);
         let (_, entry) = *last.get_or_insert_with(|| (source.entry, source.entry(changes, &earlier)));
-        let value = rows.get_index(*place).and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= ROW_BYTES_MIN));
+        let value = rows.get_index(*index).and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= ROW_BYTES_MIN));
         let exact =
             entry.zip(value).and_then(|(entry, row)| locate_value_end(&row[INLINE_PREFIX_BYTES..], entry, *source));
         exact.map(|exact| *source = exact).is_some()
     });
-    hints.sort_by_key(|(place, _)| *place);
-    hints.dedup_by_key(|(place, _)| *place);
+    hints.sort_by_key(|(index, _)| *index);
+    hints.dedup_by_key(|(index, _)| *index);
     probe!(Engine, !hints.is_empty(), "a row in the journal quotes its entry");
     hints
 }
@@ -55,6 +55,6 @@ fn locate_value_end(tail: &[u8], entry: &[u8], command: EntryPosition) -> Option
     let before = &entry[..entry.len().checked_sub(command.bytes_after as usize)?];
     let end = tail.last_chunk::<MATCH_SUFFIX_BYTES>()?;
     let more = before.windows(MATCH_SUFFIX_BYTES).rev().take(TRAILER_BYTES_MAX + 1).position(|bytes| bytes == end)?;
-    let place = EntryPosition { bytes_after: command.bytes_after + more as u32, ..command };
-    (place.referenced_bytes(entry, tail.len())? == tail).then_some(place)
+    let position = EntryPosition { bytes_after: command.bytes_after + more as u32, ..command };
+    (position.referenced_bytes(entry, tail.len())? == tail).then_some(position)
 }

@@ -11,51 +11,51 @@ impl<M: Machine> Group<M> {
         batch: &mut Batch,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<bool, EngineError> {
-        let mut is_granted = self.unapplied.begin_turn();
+        let mut is_granted = self.apply_queue.begin_turn();
         if entries.is_empty() {
             return Ok(false);
         }
         let mut entries = entries.into_iter();
-        if self.unapplied.is_blocked() {
+        if self.apply_queue.is_blocked() {
             self.defer_entries(entries.collect());
             return Ok(false);
         }
-        let mut stall = self.unapplied.take_stall();
+        let mut stall = self.apply_queue.take_stall();
         while let Some(entry) = entries.next() {
             assert_eq!(entry.index, self.apply_state.applied + 1, "{}: applied out of order", self.shard);
             let savepoint = batch.savepoint();
             let outcomes = out.outcomes.len();
-            let facts = out.trace_events.len();
+            let trace_event_count = out.trace_events.len();
             // Block on the disk if the entry cannot be deferred. The grant of a claimed key range and the retry after a
             // corrupt value are valid for one attempt only, and a recovery from quorum loss applies its whole log in
             // one turn.
-            let is_only_try = is_granted || stall.is_some() || self.has_left;
-            let patience = if is_only_try { BlockingMode::Blocking } else { self.unapplied.blocking_mode() };
-            let applied = patience.run(|| {
+            let must_block = is_granted || stall.is_some() || self.has_left;
+            let mode = if must_block { BlockingMode::Blocking } else { self.apply_queue.blocking_mode() };
+            let applied = mode.run(|| {
                 self.discard_row(stall.as_deref(), batch)?;
                 self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)
             });
             if let Err(error) = applied {
                 let is_cold = matches!(error, EngineError::NotCached(_));
                 match error {
-                    EngineError::NotCached(miss) => self.unapplied.wait_for_row(miss),
-                    EngineError::CorruptValue(key) => self.unapplied.stall_at(key, stall.take()),
+                    EngineError::NotCached(miss) => self.apply_queue.wait_for_row(miss),
+                    EngineError::CorruptValue(key) => self.apply_queue.stall_at(key, stall.take()),
                     error => return Err(error),
                 }
                 // Entries are applied atomically, so roll back the commands of this entry that already ran.
                 batch.roll_back(savepoint);
                 out.outcomes.truncate(outcomes);
-                out.trace_events.truncate(facts);
+                out.trace_events.truncate(trace_event_count);
                 self.machine.as_mut().expect("only a machine applies").roll_back(&self.apply_state.machine, is_cold)?;
             } else {
                 stall = None;
-                self.unapplied.record_applied();
+                self.apply_queue.record_applied();
             }
-            if self.unapplied.has_deferred_entry() {
+            if self.apply_queue.has_deferred_entry() {
                 self.defer_entries(std::iter::once(entry).chain(entries).collect());
                 break;
             }
-            if self.unapplied.is_blocked() {
+            if self.apply_queue.is_blocked() {
                 self.defer_entries(entries.collect());
                 break;
             }
@@ -66,7 +66,7 @@ impl<M: Machine> Group<M> {
     /// Defers committed entries to the group's next turn, that is, the next call of [`Self::ready`].
     #[cold]
     fn defer_entries(&mut self, entries: Vec<Entry>) {
-        self.unapplied.defer(entries, self.config.compact_bytes.min(APPLY_BYTES_MAX.get()));
+        self.apply_queue.defer(entries, self.config.compact_bytes.min(APPLY_BYTES_MAX.get()));
     }
 
     /// Applies one entry, unless it [claims](Machine::claimed_shard) another shard's key range, as a merge does, and
@@ -87,7 +87,7 @@ impl<M: Machine> Group<M> {
         if let [command] = commands[..]
             && let Some(claim) = machine.claimed_shard(command).filter(|_| !is_granted)
         {
-            self.unapplied.wait_for_claim(claim);
+            self.apply_queue.wait_for_range_claim(claim);
             return Ok(());
         }
         // Leave the proposals registered until the whole entry is applied, because it may still stall.
@@ -137,8 +137,8 @@ impl<M: Machine> Group<M> {
         self.proposals.finish_entry(entry.index, entry.term, &mut out.outcomes);
         // Do not count the entry's own size against the turn's budget for reading rows, so that a follower applies
         // plain writes as fast as it receives them.
-        let beyond = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
-        self.unapplied.count_row_reads(beyond);
+        let extra_bytes = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
+        self.apply_queue.count_row_reads(extra_bytes);
         if machine.take_has_timestamp() {
             out.last_timestamped = Some(TimestampedEntry { index: entry.index, term: entry.term, is_snapshot: false });
         }
@@ -171,9 +171,9 @@ impl<M: Machine> Group<M> {
 }
 
 fn change_membership(raft: &mut Node, entry: &Entry) -> Result<ConfState, EngineError> {
-    let damaged = |error: String| EngineError::CorruptRow(format!("membership entry {}: {error}", entry.index));
-    let change = ConfChange::parse_from_bytes(&entry.data).map_err(|error| damaged(error.to_string()))?;
-    raft.apply_conf_change(&change).map_err(|error| damaged(error.to_string()))
+    let corruption_error = |error: String| EngineError::CorruptRow(format!("membership entry {}: {error}", entry.index));
+    let change = ConfChange::parse_from_bytes(&entry.data).map_err(|error| corruption_error(error.to_string()))?;
+    raft.apply_conf_change(&change).map_err(|error| corruption_error(error.to_string()))
 }
 
 /// Extends the rolling hash `before` with `entry`.

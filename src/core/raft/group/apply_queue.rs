@@ -26,17 +26,17 @@ pub(super) struct ApplyQueue {
     has_backlog: bool,
     /// The shard whose key range the next entry would take over, as in a merge, until the store confirms that the range
     /// is free.
-    claim: Option<Box<Shard>>,
+    range_claim: Option<Box<Shard>>,
     /// Whether the store has confirmed that the key range which the next entry takes over is free. Valid for the
     /// group's next turn only.
-    is_claim_granted: bool,
-    stall: Option<Box<Stall>>,
+    is_range_claim_granted: bool,
+    stall: Option<Box<CorruptValueStall>>,
     /// Whether entries that need uncached rows are deferred while the store prefetches them. Otherwise applying blocks
     /// on the disk.
     defers_cold_entries: bool,
     row_prefetch: RowPrefetch,
     /// The number of cache misses that the next entry has had.
-    misses: u8,
+    cache_misses: u8,
     /// The number of entries whose rows the next prefetch reads.
     prefetch_window: usize,
 }
@@ -60,7 +60,7 @@ enum RowPrefetch {
 }
 
 /// The state of a replica that cannot apply its next committed entry, because the value of `key` is corrupt.
-pub(super) struct Stall {
+pub(super) struct CorruptValueStall {
     key: Bytes,
     /// Whether the group's next turn retries the entry that needs the corrupt value.
     may_retry: bool,
@@ -74,7 +74,7 @@ pub(super) struct Stall {
     must_discard: bool,
 }
 
-impl Stall {
+impl CorruptValueStall {
     /// Returns the key whose row must be removed before the entry is retried, if any.
     pub fn key_to_discard(&self) -> Option<&Bytes> {
         self.must_discard.then_some(&self.key)
@@ -87,12 +87,12 @@ impl ApplyQueue {
             entries: Vec::new(),
             row_bytes_left: u64::MAX,
             has_backlog: false,
-            claim: None,
-            is_claim_granted: false,
+            range_claim: None,
+            is_range_claim_granted: false,
             stall: None,
             defers_cold_entries: false,
             row_prefetch: RowPrefetch::Idle,
-            misses: 0,
+            cache_misses: 0,
             prefetch_window: PREFETCH_WINDOW_MAX,
         }
     }
@@ -116,7 +116,7 @@ impl ApplyQueue {
     /// Returns whether the next entry is waiting for the store to grant a claim, prefetch rows or repair a value.
     #[inline]
     fn waits_for_store(&self) -> bool {
-        self.claim.is_some() || self.is_cold() || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
+        self.range_claim.is_some() || self.is_cold() || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
     }
 
     /// Returns whether this turn must stop applying entries.
@@ -128,7 +128,7 @@ impl ApplyQueue {
     /// Returns whether the entry that was just attempted remains unapplied.
     #[inline]
     pub fn has_deferred_entry(&self) -> bool {
-        self.claim.is_some() || self.is_cold() || self.stall.is_some()
+        self.range_claim.is_some() || self.is_cold() || self.stall.is_some()
     }
 
     #[inline]
@@ -141,7 +141,7 @@ impl ApplyQueue {
     #[inline]
     pub fn begin_turn(&mut self) -> bool {
         self.has_backlog = false;
-        std::mem::take(&mut self.is_claim_granted)
+        std::mem::take(&mut self.is_range_claim_granted)
     }
 
     /// Defers `entries` to the next turn. They count as a backlog if they exceed `backlog_bytes`.
@@ -161,7 +161,7 @@ impl ApplyQueue {
     /// Drops the first `covered` entries, which a snapshot has replaced, and clears whatever they were waiting for.
     pub fn skip(&mut self, covered: usize) {
         self.entries.drain(..covered);
-        (self.claim, self.stall, self.row_prefetch) = (None, None, RowPrefetch::Idle);
+        (self.range_claim, self.stall, self.row_prefetch) = (None, None, RowPrefetch::Idle);
     }
 
     /// Returns whether a follower must drop incoming entries, which would otherwise pile up in memory. The leader
@@ -214,7 +214,7 @@ impl ApplyQueue {
     /// Returns the blocking mode for the reads that the next entry makes.
     #[inline]
     pub fn blocking_mode(&self) -> BlockingMode {
-        if self.defers_cold_entries && self.misses < CACHE_MISSES_MAX {
+        if self.defers_cold_entries && self.cache_misses < CACHE_MISSES_MAX {
             BlockingMode::NonBlocking
         } else {
             BlockingMode::Blocking
@@ -223,7 +223,7 @@ impl ApplyQueue {
 
     #[inline]
     pub fn record_applied(&mut self) {
-        self.misses = 0;
+        self.cache_misses = 0;
     }
 
     /// Defers the current entry after a cache miss, and adapts the size of the prefetch window.
@@ -233,12 +233,12 @@ impl ApplyQueue {
         self.row_prefetch = RowPrefetch::Missed(miss);
         // Shrink the window on repeated misses. A prefetch larger than the caches evicts its own first rows, and every
         // entry of a backlog would repeat it.
-        self.prefetch_window = if self.misses == 0 {
+        self.prefetch_window = if self.cache_misses == 0 {
             PREFETCH_WINDOW_MAX.min(2 * self.prefetch_window)
         } else {
             self.prefetch_window.div_ceil(4)
         };
-        self.misses += 1;
+        self.cache_misses += 1;
     }
 
     #[inline]
@@ -250,12 +250,12 @@ impl ApplyQueue {
         Some(miss)
     }
 
-    pub fn retry_after_prefetch(&mut self, after: PrefetchOutcome) {
+    pub fn retry_after_prefetch(&mut self, outcome: PrefetchOutcome) {
         if self.is_cold() {
-            self.misses = match after {
-                PrefetchOutcome::Done => self.misses,
+            self.cache_misses = match outcome {
+                PrefetchOutcome::Done => self.cache_misses,
                 PrefetchOutcome::TimedOut => CACHE_MISSES_MAX,
-                PrefetchOutcome::NotStarted => self.misses.saturating_sub(1),
+                PrefetchOutcome::NotStarted => self.cache_misses.saturating_sub(1),
             };
         }
         self.row_prefetch = RowPrefetch::Idle;
@@ -265,16 +265,16 @@ impl ApplyQueue {
 /// Claims on key ranges.
 impl ApplyQueue {
     #[inline]
-    pub fn claim(&self) -> Option<&Shard> {
-        self.claim.as_deref()
+    pub fn range_claim(&self) -> Option<&Shard> {
+        self.range_claim.as_deref()
     }
 
-    pub fn wait_for_claim(&mut self, claim: Shard) {
-        self.claim = Some(Box::new(claim));
+    pub fn wait_for_range_claim(&mut self, claim: Shard) {
+        self.range_claim = Some(Box::new(claim));
     }
 
     pub fn grant_claim(&mut self) {
-        self.is_claim_granted = self.claim.take().is_some();
+        self.is_range_claim_granted = self.range_claim.take().is_some();
     }
 }
 
@@ -283,16 +283,16 @@ impl ApplyQueue {
     /// Stalls the queue because the current entry needs the corrupt value of `key`. `earlier` is the previous stall, if
     /// this attempt was a retry.
     #[cold]
-    pub fn stall_at(&mut self, key: Bytes, earlier: Option<Box<Stall>>) {
+    pub fn stall_at(&mut self, key: Bytes, earlier: Option<Box<CorruptValueStall>>) {
         probe!(Corruption, "a replica stalls at an entry that needs a damaged value");
         let needs_snapshot = earlier.is_some_and(|earlier| earlier.key == key && earlier.needs_snapshot);
-        let stall = Stall { key, may_retry: false, needs_snapshot, awaits_deletion: false, must_discard: false };
+        let stall = CorruptValueStall { key, may_retry: false, needs_snapshot, awaits_deletion: false, must_discard: false };
         self.stall = Some(Box::new(stall));
     }
 
     /// Clears and returns the stall, so that the entry can be retried.
     #[inline]
-    pub fn take_stall(&mut self) -> Option<Box<Stall>> {
+    pub fn take_stall(&mut self) -> Option<Box<CorruptValueStall>> {
         self.stall.take()
     }
 

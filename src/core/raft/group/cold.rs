@@ -22,26 +22,26 @@ impl<M: Machine> Group<M> {
     /// [`Self::retry_after_prefetch`] instead of blocking on the disk.
     #[inline]
     pub(crate) fn enable_cold_deferral(&mut self) {
-        self.unapplied.enable_cold_deferral();
+        self.apply_queue.enable_cold_deferral();
     }
 
     /// Takes the cache miss that deferred the next entry in this turn. Also returns the payloads of the upcoming
     /// entries, so that their rows can be prefetched too.
     #[inline]
     pub(crate) fn take_cache_miss(&mut self) -> Option<(Box<CacheMiss>, Vec<Bytes>)> {
-        let miss = self.unapplied.take_cache_miss()?;
+        let miss = self.apply_queue.take_cache_miss()?;
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
             let fits = bytes < PREFETCH_ENTRY_BYTES_MAX;
             bytes += entry.data.len();
             fits
         };
-        Some((miss, self.unapplied.entries_to_prefetch().take_while(fits).map(|entry| entry.data.clone()).collect()))
+        Some((miss, self.apply_queue.entries_to_prefetch().take_while(fits).map(|entry| entry.data.clone()).collect()))
     }
 
     /// Makes the next turn retry the entry that [`Self::take_cache_miss`] reported.
-    pub(crate) fn retry_after_prefetch(&mut self, after: PrefetchOutcome) {
-        self.unapplied.retry_after_prefetch(after);
+    pub(crate) fn retry_after_prefetch(&mut self, outcome: PrefetchOutcome) {
+        self.apply_queue.retry_after_prefetch(outcome);
     }
 
     /// Returns the blocking mode for the next read of old log entries. The first read after a prefetch always blocks.
@@ -50,15 +50,15 @@ impl<M: Machine> Group<M> {
             self.log_prefetch = LogPrefetch::Idle;
             return BlockingMode::Blocking;
         }
-        if self.unapplied.defers_cold_entries() { BlockingMode::NonBlocking } else { BlockingMode::Blocking }
+        if self.apply_queue.defers_cold_entries() { BlockingMode::NonBlocking } else { BlockingMode::Blocking }
     }
 
     /// Defers a read of old log entries until they are prefetched. Only one prefetch runs at a time, and the next
     /// heartbeat repeats the request of any other follower.
-    pub(super) fn wait_for_log_prefetch(&mut self, wanted: FetchRequest, miss: Box<CacheMiss>) {
+    pub(super) fn wait_for_log_prefetch(&mut self, request: FetchRequest, miss: Box<CacheMiss>) {
         probe!(Raft, "a follower waits until the old entries of its leader are read");
         if matches!(self.log_prefetch, LogPrefetch::Idle) {
-            self.log_prefetch = LogPrefetch::Reading(Box::new(wanted), Some(miss));
+            self.log_prefetch = LogPrefetch::Reading(Box::new(request), Some(miss));
         }
     }
 
@@ -70,8 +70,8 @@ impl<M: Machine> Group<M> {
 
     /// Retries the read of old log entries after the prefetch for [`Self::take_log_miss`] has finished.
     pub(crate) fn retry_log_read(&mut self) {
-        if let LogPrefetch::Reading(wanted, _) = std::mem::replace(&mut self.log_prefetch, LogPrefetch::Done) {
-            self.raft.mut_store().requeue_fetch(*wanted);
+        if let LogPrefetch::Reading(request, _) = std::mem::replace(&mut self.log_prefetch, LogPrefetch::Done) {
+            self.raft.mut_store().requeue_fetch(*request);
         }
     }
 

@@ -14,9 +14,9 @@ impl<M: Machine> Group<M> {
     /// a limit. Returns whether the apply state changed and must be written.
     pub(super) fn compact(&mut self, applied_in_view: u64, batch: &mut Batch) -> bool {
         let budget = std::mem::replace(&mut self.log_bytes_max, u64::MAX);
-        let held = self.snapshot_retention_index();
+        let retention_index = self.snapshot_retention_index();
         let log = self.raft.store();
-        if !self.apply_state.is_initialised() || held.is_some_and(|held| held <= log.truncated()) {
+        if !self.apply_state.is_initialised() || retention_index.is_some_and(|retention_index| retention_index <= log.truncated()) {
             return false;
         }
         let applied = applied_in_view.min(self.apply_state.applied);
@@ -29,24 +29,24 @@ impl<M: Machine> Group<M> {
                 progress.matched.max(log.truncated()) >= window || self.is_catching_up(**id, progress)
             };
             let waited_for = self.raft.prs().iter().filter(is_waited_for).map(|(_, progress)| progress.matched);
-            to = waited_for.chain(held).fold(to, u64::min);
+            to = waited_for.chain(retention_index).fold(to, u64::min);
         }
         if log.bytes() > budget {
             // The store's budget for the size of its raft logs takes precedence: a follower that needs these entries
             // gets a snapshot instead.
-            to = to.max(log.truncation_index_for(budget).min(applied).min(held.unwrap_or(u64::MAX)));
+            to = to.max(log.truncation_index_for(budget).min(applied).min(retention_index.unwrap_or(u64::MAX)));
         }
         let keep = self.config.compact_threshold.max(1);
         let is_long = log.bytes() > self.config.compact_bytes.min(budget);
         let is_due = to >= log.truncated() + if is_long { 1 } else { keep };
         // A turn that applies entries writes the apply state anyway, so it is cheap to remove even a single entry that
         // no replica needs.
-        let needless = self
+        let unneeded = self
             .fully_replicated_index()
             .min(applied)
             .min(self.apply_state.applied.saturating_sub(self.config.keep_replicated));
-        let is_free = self.apply_state.applied > applied_in_view && needless > log.truncated();
-        let Some(to) = is_due.then_some(to).max(is_free.then_some(needless)) else { return false };
+        let is_cheap = self.apply_state.applied > applied_in_view && unneeded > log.truncated();
+        let Some(to) = is_due.then_some(to).max(is_cheap.then_some(unneeded)) else { return false };
         self.raft.mut_store().truncate(to, batch);
         self.apply_state.truncated = to;
         self.apply_state.truncated_term =
@@ -98,18 +98,18 @@ impl<M: Machine> Group<M> {
         let until = self.ticks + CATCH_UP_TIMEOUTS * self.config.election_ticks as u64;
         // Ignore followers that already need a compacted entry, because they need another snapshot anyway.
         let truncated = self.raft.store().truncated();
-        let mut held = None;
+        let mut retention_index = None;
         for (id, progress) in self.raft.prs().iter() {
             let from = if progress.state == raft::ProgressState::Snapshot {
                 self.peers.retain_log_until(*id, until);
                 Some(progress.pending_snapshot)
             } else {
                 let is_recovering = self.peers.is_log_retained(*id, self.ticks);
-                let is_there = progress.matched >= truncated && !self.is_silent(*id);
-                (is_recovering && is_there).then_some(progress.matched)
+                let is_reachable = progress.matched >= truncated && !self.is_silent(*id);
+                (is_recovering && is_reachable).then_some(progress.matched)
             };
-            held = held.into_iter().chain(from).min();
+            retention_index = retention_index.into_iter().chain(from).min();
         }
-        held
+        retention_index
     }
 }

@@ -24,7 +24,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns whether this replica and `others` form a quorum of the voters.
-    fn is_majority_with(&self, others: &[ReplicaId]) -> bool {
+    fn forms_quorum_with(&self, others: &[ReplicaId]) -> bool {
         let is_among = |voter: &&u64| **voter == self.apply_state.replica.0 || others.contains(&ReplicaId(**voter));
         2 * self.apply_state.voters.iter().filter(is_among).count() > self.apply_state.voters.len()
     }
@@ -35,25 +35,25 @@ impl<M: Machine> Group<M> {
         let raft = &self.raft;
         let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
         planted!(ConfirmTooSoon, let is_steady = true);
-        let is_fenced = self.fence.needs_advance || self.fence.index > raft.raft_log.committed;
+        let is_fenced = self.read_fence.needs_advance || self.read_fence.index > raft.raft_log.committed;
         (self.is_leader() && is_steady && !self.is_transferring() && !is_fenced).then_some(raft.raft_log.committed)
     }
 
     /// Returns whether the queued reads can be confirmed directly, without a ReadIndex round of raft-rs.
     pub(super) fn can_confirm_directly(&self) -> bool {
         let raft = &self.raft;
-        let is_enough = || {
+        let is_quorum = || {
             planted!(AskerIsMajority, return true);
-            self.is_majority_with(&[ReplicaId(raft.leader_id)])
+            self.forms_quorum_with(&[ReplicaId(raft.leader_id)])
         };
-        let may_ask = match raft.state {
+        let may_request = match raft.state {
             StateRole::Leader => self.read_index().is_some(),
-            StateRole::Follower => raft.leader_id != raft::INVALID_ID && is_enough(),
+            StateRole::Follower => raft.leader_id != raft::INVALID_ID && is_quorum(),
             _ => false,
         };
         planted!(ReadWithoutQuorum if self.is_leader(), return false);
         planted!(ReadWithoutLeader if !self.is_leader(), return false);
-        self.reads.can_confirm_directly() && may_ask
+        self.reads.can_confirm_directly() && may_request
     }
 
     /// Starts a direct confirmation round for the queued reads, if possible. Calls `send` with each request and its
@@ -68,9 +68,9 @@ impl<M: Machine> Group<M> {
         let from = self.apply_state.replica;
         let raft = &self.raft;
         let round = (self.incarnation, self.reads.start_direct_round(self.ticks));
-        let asked = if self.is_leader() { &self.apply_state.voters[..] } else { &[raft.leader_id] };
+        let recipients = if self.is_leader() { &self.apply_state.voters[..] } else { &[raft.leader_id] };
         let peers =
-            asked.iter().filter(|to| **to != from.0).filter_map(|to| self.machine.as_ref()?.peer(ReplicaId(*to)));
+            recipients.iter().filter(|to| **to != from.0).filter_map(|to| self.machine.as_ref()?.peer(ReplicaId(*to)));
         for Peer { replica: to, store, .. } in peers {
             send(
                 store,
@@ -86,11 +86,11 @@ impl<M: Machine> Group<M> {
     pub(crate) fn handle_confirm_request(&self, request: &Confirmation, time: impl FnOnce() -> u64) -> Confirmation {
         let has_term = request.term == self.raft.term;
         planted!(AgreeInAnyTerm, let has_term = has_term || !self.is_leader());
-        let is_enough = self.is_majority_with(&[request.from]);
-        planted!(AskerIsMajority, let is_enough = true);
+        let is_quorum = self.forms_quorum_with(&[request.from]);
+        planted!(AskerIsMajority, let is_quorum = true);
         let step = match self.read_index() {
             _ if !has_term || self.has_left => ConfirmStep::Refuse,
-            Some(index) if is_enough => ConfirmStep::ReadIndex { index, time: time() },
+            Some(index) if is_quorum => ConfirmStep::ReadIndex { index, time: time() },
             _ if self.is_leader() => ConfirmStep::Refuse,
             _ => ConfirmStep::Agree,
         };
@@ -104,7 +104,7 @@ impl<M: Machine> Group<M> {
         let number = response.round.1;
         planted!(ConfirmLaterReads, let number = self.reads.round_counter);
         let is_own = response.round.0 == self.incarnation && response.term == self.raft.term;
-        let Some(round) = self.reads.direct(number).filter(|_| is_own) else { return };
+        let Some(round) = self.reads.direct_round_mut(number).filter(|_| is_own) else { return };
         match response.step {
             ConfirmStep::Agree if self.raft.state == StateRole::Leader => {
                 self.record_confirmation(number, response.from)
@@ -125,11 +125,11 @@ impl<M: Machine> Group<M> {
     /// On a leader: records that `voter` confirmed the term in round `number`, and completes the round once a quorum
     /// has.
     fn record_confirmation(&mut self, number: u64, voter: ReplicaId) {
-        let Some(round) = self.reads.direct(number) else { return };
+        let Some(round) = self.reads.direct_round_mut(number) else { return };
         round.confirmed_by.push(voter);
         let agreed = round.confirmed_by.clone();
         match self.read_index() {
-            Some(index) if self.is_majority_with(&agreed) => self.confirm_directly(number, index),
+            Some(index) if self.forms_quorum_with(&agreed) => self.confirm_directly(number, index),
             Some(_) => {}
             None => {
                 self.reads.fall_back(|other| other.number == number);

@@ -22,7 +22,7 @@ impl<M: Machine> Group<M> {
     /// Makes all unconfirmed reads wait for the proposals made so far. A leader that is transferring leadership accepts
     /// no proposals, so it rejects those reads instead, and they are retried on its successor.
     pub fn fence_reads(&mut self) {
-        self.fence.needs_advance = true;
+        self.read_fence.needs_advance = true;
         if self.is_transferring() {
             self.next_ready.refused_reads.extend(self.reads.abort_all());
             self.raft.drop_messages(MessageType::MsgReadIndexResp);
@@ -31,29 +31,29 @@ impl<M: Machine> Group<M> {
 
     /// Raises the minimum read index to the end of the log, if [`Self::fence_reads`] requested that. Call this after
     /// all queued proposals have been appended.
-    pub(super) fn advance_fence(&mut self) {
-        if std::mem::take(&mut self.fence.needs_advance) {
-            self.fence.index = self.raft.raft_log.last_index();
+    pub(super) fn advance_read_fence(&mut self) {
+        if std::mem::take(&mut self.read_fence.needs_advance) {
+            self.read_fence.index = self.raft.raft_log.last_index();
         }
     }
 
     /// Raises the index in a ReadIndex response to the minimum set by [`Self::fence_reads`]. Returns the response if
     /// that index is committed, and holds it back otherwise.
-    pub(super) fn apply_fence(&mut self, mut response: Message) -> Option<Message> {
-        response.index = response.index.max(self.fence.index);
+    pub(super) fn apply_read_fence(&mut self, mut response: Message) -> Option<Message> {
+        response.index = response.index.max(self.read_fence.index);
         if response.index <= self.raft.raft_log.committed {
             return Some(response);
         }
         probe!(Raft, "a follower's read waits for the removal of expired keys");
-        self.fence.held_responses.push(response);
+        self.read_fence.held_responses.push(response);
         None
     }
 
     /// Sends the held ReadIndex responses whose index is now committed.
     pub(super) fn release_read_indexes(&mut self, to: &mut Vec<Outgoing>) {
         let committed = self.raft.raft_log.committed;
-        while self.fence.held_responses.first().is_some_and(|response| response.index <= committed) {
-            let response = self.fence.held_responses.remove(0);
+        while self.read_fence.held_responses.first().is_some_and(|response| response.index <= committed) {
+            let response = self.read_fence.held_responses.remove(0);
             to.extend(self.to_outgoing(&response));
         }
     }

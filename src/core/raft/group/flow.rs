@@ -29,7 +29,7 @@ pub(super) struct FollowerFlow {
     /// The follower's share of its store's send window, in bytes. Zero until a share has been assigned.
     window_share: u64,
     /// The follower's match index at the last tick, and the log's byte offset at that index.
-    matched: (u64, u64),
+    last_matched: (u64, u64),
     /// The last tick at which the follower's match index had advanced.
     last_progress_tick: Option<u64>,
     /// The index of the last entry that was sent over the bulk channel.
@@ -45,9 +45,9 @@ impl<M: Machine> Group<M> {
         let share = self.peers.flow(id).map(|flow| flow.window_share).filter(|share| *share > 0);
         let log = self.raft.store();
         let share = share.unwrap_or(SEND_WINDOW_MIN.get());
-        let under_way = log.offset(sent).saturating_sub(log.offset(progress.matched));
+        let in_flight = log.offset(sent).saturating_sub(log.offset(progress.matched));
         // Limit each message to half the share, so that one is in transit while the other is being acknowledged.
-        (under_way == 0 || under_way < share).then(|| (share - under_way).min(share / 2))
+        (in_flight == 0 || in_flight < share).then(|| (share - in_flight).min(share / 2))
     }
 
     /// Returns how many bytes to read from disk for the followers whose next entry is `from`, or `None` if their
@@ -58,9 +58,9 @@ impl<M: Machine> Group<M> {
             ProgressState::Replicate => self.send_credit(*id, progress, from - 1),
             _ => Some(0),
         };
-        let asking = self.raft.prs().iter().filter(|(_, progress)| progress.next_idx == from);
+        let waiting = self.raft.prs().iter().filter(|(_, progress)| progress.next_idx == from);
         // If no follower needs this entry any longer, raft-rs will request the right one.
-        asking.map(credit).max().unwrap_or(Some(0))
+        waiting.map(credit).max().unwrap_or(Some(0))
     }
 
     /// Applies flow control to an outgoing append, and may strip its entries. Returns `None` if the append must be
@@ -103,7 +103,7 @@ impl<M: Machine> Group<M> {
     /// Resumes replication to a follower that accepted an empty probe at `index`. raft-rs leaves the probe state only
     /// when a new entry is acknowledged.
     pub(super) fn end_empty_probe(&mut self, id: u64, index: u64) {
-        if !self.raft.is_probed_at_match(id, index) {
+        if !self.raft.is_probing_at_matched_index(id, index) {
             return;
         }
         // Resume at most once per tick. Otherwise a follower that drops its entries would be sent them in a tight loop.
@@ -122,10 +122,10 @@ impl<M: Machine> Group<M> {
             let Some(peer) = machine.peer(ReplicaId(*id)) else { continue };
             let flow = self.peers.flow_mut(*id);
             let offset = log.offset(progress.matched);
-            let has_gained = flow.matched.0 > 0 && progress.matched > flow.matched.0;
-            let acknowledged = if has_gained { offset.saturating_sub(flow.matched.1) } else { 0 };
+            let has_gained = flow.last_matched.0 > 0 && progress.matched > flow.last_matched.0;
+            let acknowledged = if has_gained { offset.saturating_sub(flow.last_matched.1) } else { 0 };
             flow.last_progress_tick = has_gained.then_some(self.ticks).or(flow.last_progress_tick);
-            flow.matched = (progress.matched, offset);
+            flow.last_matched = (progress.matched, offset);
             flow.window_share = windows.share(peer.store, acknowledged, progress.matched < log.last());
         }
     }
@@ -133,9 +133,9 @@ impl<M: Machine> Group<M> {
     /// Returns whether a follower is catching up fast enough that the log should be retained for it.
     pub(super) fn is_catching_up(&self, id: u64, progress: &Progress) -> bool {
         let log = self.raft.store();
-        let patience = CATCHING_UP_TIMEOUTS * self.config.election_ticks as u64;
+        let timeout_ticks = CATCHING_UP_TIMEOUTS * self.config.election_ticks as u64;
         let gained_at = self.peers.flow(id).and_then(|flow| flow.last_progress_tick);
-        gained_at.is_some_and(|tick| self.ticks < tick + patience)
+        gained_at.is_some_and(|tick| self.ticks < tick + timeout_ticks)
             && progress.matched >= log.truncated()
             && log.bytes() <= CATCHING_UP_LOG_FACTOR * self.config.compact_bytes
     }

@@ -23,7 +23,7 @@ pub struct Fork {
 
 /// The state of fork detection for one replica.
 #[derive(Default)]
-pub(super) struct ForkCheck {
+pub(super) struct LogForkCheck {
     /// The index at which a fork was detected, if any.
     found_at: Option<u64>,
     /// The lowest term whose leader can prove a fork. A pre-vote can advance the commit index without advancing the
@@ -34,30 +34,30 @@ pub(super) struct ForkCheck {
 impl<M: Machine> Group<M> {
     /// Returns the fork that was detected, if any. A forked replica no longer participates in its group.
     pub fn fork(&self) -> Option<Fork> {
-        self.fork_check.found_at.map(|index| Fork { shard: self.shard, index })
+        self.log_fork_check.found_at.map(|index| Fork { shard: self.shard, index })
     }
 
     /// Compares a message with the committed entries before raft-rs sees it, and leaves the group if they have forked.
     #[inline]
-    pub(super) fn check_for_fork(&mut self, message: &Message) {
+    pub(super) fn check_for_forked_log(&mut self, message: &Message) {
         planted!(IgnoreForkedLog, return);
         let committed = self.raft.raft_log.committed;
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote if message.commit > committed => {
                 // A pre-vote carries the sender's term plus one.
-                self.fork_check.min_leader_term = self.fork_check.min_leader_term.max(message.term - 1);
+                self.log_fork_check.min_leader_term = self.log_fork_check.min_leader_term.max(message.term - 1);
             }
             MessageType::MsgAppend
                 if message.index <= committed
-                    && message.term >= self.raft.term.max(self.fork_check.min_leader_term) =>
+                    && message.term >= self.raft.term.max(self.log_fork_check.min_leader_term) =>
             {
                 let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
-                let mut shown = [(message.index, message.log_term)].into_iter().chain(entries);
+                let mut leader_entries = [(message.index, message.log_term)].into_iter().chain(entries);
                 if let Some((index, _)) =
-                    shown.find(|(index, term)| *index <= committed && self.conflicts_with_committed(*index, *term))
+                    leader_entries.find(|(index, term)| *index <= committed && self.conflicts_with_committed(*index, *term))
                 {
                     probe!(Fencing, "a follower finds that its log has forked");
-                    self.fork_check.found_at = Some(index);
+                    self.log_fork_check.found_at = Some(index);
                     self.leave();
                 }
             }

@@ -24,7 +24,7 @@ impl RecentHashes {
 impl<M: Machine> Group<M> {
     /// Returns recent applied indexes, each with the hash of the state machine at that index.
     pub(crate) fn hashes(&self) -> Vec<(u64, u64)> {
-        let present = self.machine.as_ref().map(|machine| (self.apply_state.applied, machine.data_hash()));
-        present.into_iter().chain(self.hashes.0).filter(|(index, _)| *index > 0).collect()
+        let current = self.machine.as_ref().map(|machine| (self.apply_state.applied, machine.data_hash()));
+        current.into_iter().chain(self.hashes.0).filter(|(index, _)| *index > 0).collect()
     }
 }

@@ -75,7 +75,7 @@ impl LeaderChange {
     }
 
     #[inline]
-    pub fn take_delayed(&mut self) -> Option<Box<Message>> {
+    pub fn take_delayed_timeout_now(&mut self) -> Option<Box<Message>> {
         self.delayed_timeout_now.take()
     }
 

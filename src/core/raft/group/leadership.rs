@@ -45,8 +45,8 @@ impl<M: Machine> Group<M> {
     /// the leader again after its next heartbeat.
     pub fn on_store_down(&mut self, store: StoreId) -> bool {
         let leader = ReplicaId(self.raft.leader_id);
-        let home = self.machine.as_ref().and_then(|machine| machine.peer(leader)).map(|peer| peer.store);
-        if self.is_leader() || home != Some(store) || !self.apply_state.voters.contains(&self.apply_state.replica.0) {
+        let leader_store = self.machine.as_ref().and_then(|machine| machine.peer(leader)).map(|peer| peer.store);
+        if self.is_leader() || leader_store != Some(store) || !self.apply_state.voters.contains(&self.apply_state.replica.0) {
             return false;
         }
         self.wake();
@@ -88,8 +88,8 @@ impl<M: Machine> Group<M> {
         let voters = self.voters();
         // Let a candidate wait until every voter has had its chance to campaign, because the votes of its first
         // election may still be in flight.
-        let may_ask = self.raft.state != StateRole::Candidate || waited as usize > voters.len();
-        if voters[waited as usize % voters.len()] == self.replica() && may_ask {
+        let may_campaign = self.raft.state != StateRole::Candidate || waited as usize > voters.len();
+        if voters[waited as usize % voters.len()] == self.replica() && may_campaign {
             probe!(Raft, "fast failover: the first election fails, and a voter asks again in its turn");
             self.campaign();
         }
@@ -149,9 +149,9 @@ impl<M: Machine> Group<M> {
             return;
         }
         self.leader_change.clear_transfer();
-        let is_under_way = self.raft.lead_transferee == Some(to.0);
+        let was_in_progress = self.raft.lead_transferee == Some(to.0);
         self.raft.transfer_leader(to.0);
-        if !is_under_way && self.raft.lead_transferee == Some(to.0) {
+        if !was_in_progress && self.raft.lead_transferee == Some(to.0) {
             self.next_ready.trace_events.push(TraceEvent::TransferringLeader {
                 shard: self.shard,
                 replica: self.apply_state.replica,
@@ -225,15 +225,15 @@ impl<M: Machine> Group<M> {
     /// Handles a change of role or term, if there was one: picks a new election timeout, and fails all pending
     /// requests.
     pub(super) fn handle_role_change(&mut self) {
-        let seen = (self.raft.term, self.raft.state);
-        if seen == self.last_term_and_role {
+        let current = (self.raft.term, self.raft.state);
+        if current == self.last_term_and_role {
             return;
         }
-        self.last_term_and_role = seen;
+        self.last_term_and_role = current;
         self.role_changed_at = self.ticks;
         self.election_timeout_ticks = random_election_ticks(&mut self.rng, self.config.election_ticks);
         self.peers.on_role_change();
-        (self.fence, self.log_growth) = Default::default();
+        (self.read_fence, self.log_growth) = Default::default();
         probe!(Raft, self.proposals.first_pending_index().is_some(), "a leader steps down with undecided writes");
         self.proposals.abort_all(&mut self.next_ready.outcomes);
         probe!(Raft, self.reads.len() > 0, "role or term change while reads wait");
@@ -241,7 +241,7 @@ impl<M: Machine> Group<M> {
         if self.is_leader() {
             let shard = self.shard;
             let replica = self.apply_state.replica;
-            self.next_ready.trace_events.push(TraceEvent::BecameLeader { shard, replica, term: seen.0 });
+            self.next_ready.trace_events.push(TraceEvent::BecameLeader { shard, replica, term: current.0 });
         }
     }
 }

@@ -28,7 +28,7 @@ impl<M: Machine> Group<M> {
         if is_misaddressed || self.has_left || self.must_drop(&inner) {
             return;
         }
-        self.check_for_fork(&inner);
+        self.check_for_forked_log(&inner);
         if self.has_left {
             return;
         }
@@ -55,7 +55,7 @@ impl<M: Machine> Group<M> {
         self.record_round_latency(&inner);
         if kind == MessageType::MsgAppend {
             self.replicated_index_hint = inner.reject_hint;
-            if self.unapplied.drops_new_entries() {
+            if self.apply_queue.drops_new_entries() {
                 inner.entries.clear();
             }
         }
@@ -87,9 +87,9 @@ impl<M: Machine> Group<M> {
             MessageType::MsgAppendResponse if !inner.reject && self.is_leader() && inner.term == self.raft.term => {
                 let from = inner.from;
                 let index = inner.index;
-                let is_news = self.raft.prs().get(from).is_some_and(|progress| index != progress.matched);
+                let has_new_index = self.raft.prs().get(from).is_some_and(|progress| index != progress.matched);
                 self.raft.step(inner);
-                if !is_news {
+                if !has_new_index {
                     self.end_empty_probe(from, index);
                 }
             }
@@ -142,7 +142,7 @@ impl<M: Machine> Group<M> {
             MessageType::MsgReadIndex => !self.is_leader() || message.entries.len() != 1,
             // A sole voter would become leader before its log is durable.
             MessageType::MsgTimeoutNow => self.apply_state.voters == [own],
-            MessageType::MsgAppend => has_gap(message),
+            MessageType::MsgAppend => is_malformed_append(message),
             // A stale rejection of an index that has since matched would move `next` below `matched` (raft-rs #557).
             MessageType::MsgAppendResponse => {
                 let progress = raft.prs().get(message.from);
@@ -181,8 +181,8 @@ impl<M: Machine> Group<M> {
                         continue;
                     });
                     message.entries[0].data = Reads::follower_context(&message.entries[0].data);
-                    let Some(answer) = self.apply_fence(message) else { continue };
-                    message = answer;
+                    let Some(response) = self.apply_read_fence(message) else { continue };
+                    message = response;
                 }
                 MessageType::MsgSnapshot => {
                     self.unfilled_snapshots.push(message);
@@ -243,7 +243,7 @@ impl<M: Machine> Group<M> {
 
 /// Returns whether an append is malformed: its entries are not contiguous, or one of them or the preceding entry has no
 /// term.
-fn has_gap(append: &Message) -> bool {
+fn is_malformed_append(append: &Message) -> bool {
     let follows = |(nth, entry): (u64, &Entry)| entry.term != 0 && entry.index.checked_sub(append.index) == Some(nth);
     append.log_term == 0 || !(1..).zip(append.entries.iter()).all(follows)
 }

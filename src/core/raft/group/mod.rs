@@ -174,7 +174,7 @@ pub struct Group<M: Machine> {
     last_term_and_role: (u64, StateRole),
     proposals: Proposals,
     reads: Reads,
-    unapplied: ApplyQueue,
+    apply_queue: ApplyQueue,
     log_prefetch: LogPrefetch,
     hashes: RecentHashes,
     /// The size in bytes to which the next call of [`Self::ready`] must compact the log, to meet the store's budget for
@@ -211,15 +211,15 @@ pub struct Group<M: Machine> {
     /// Whether the simulator is checking this group's trace events.
     has_observer: bool,
     /// On a follower: the arrival records of the last two appends, oldest first.
-    arrivals: [AppendArrival; 2],
+    append_arrivals: [AppendArrival; 2],
     /// The lowest entry index received in any append since this replica was opened.
     first_received_index: u64,
     /// The epoch, leader and term as of the last call of [`Self::take_route_changed`].
     reported_leadership: Option<(Epoch, ReplicaId, u64)>,
     log_growth: heartbeat_suppression::LogGrowth,
     peers: Peers,
-    fence: ReadFence,
-    fork_check: fork::ForkCheck,
+    read_fence: ReadFence,
+    log_fork_check: fork::LogForkCheck,
     /// Placeholder snapshot messages, which the next call of [`Self::ready`] fills in from its batch's view.
     unfilled_snapshots: Vec<Message>,
     quorum_check: QuorumCheck,
@@ -267,12 +267,12 @@ impl<M: Machine> Group<M> {
     /// Limits the bytes of existing rows that the next call of [`Self::ready`] reads while applying entries. The last
     /// entry may exceed the limit.
     pub(crate) fn limit_row_reads(&mut self, bytes: u64) {
-        self.unapplied.limit_row_reads(bytes);
+        self.apply_queue.limit_row_reads(bytes);
     }
 
     /// Returns how many bytes of the budget from [`Self::limit_row_reads`] are still unused.
     pub(crate) fn row_bytes_left(&self) -> u64 {
-        self.unapplied.row_bytes_left()
+        self.apply_queue.row_bytes_left()
     }
 
     /// Returns the membership version (`conf_ver`) of the leader or candidate whose message created this replica.
@@ -343,7 +343,7 @@ impl<M: Machine> Group<M> {
             last_term_and_role,
             proposals: Proposals::default(),
             reads: Reads::default(),
-            unapplied: ApplyQueue::new(),
+            apply_queue: ApplyQueue::new(),
             log_prefetch: LogPrefetch::Idle,
             hashes: RecentHashes::default(),
             log_bytes_max: u64::MAX,
@@ -359,13 +359,13 @@ impl<M: Machine> Group<M> {
             replicated_index_hint: 0,
             reported_commit: 0,
             has_new_follower: false,
-            arrivals: Default::default(),
+            append_arrivals: Default::default(),
             first_received_index: u64::MAX,
             reported_leadership: None,
             log_growth: heartbeat_suppression::LogGrowth::default(),
             peers: Peers::default(),
-            fence: ReadFence::default(),
-            fork_check: fork::ForkCheck::default(),
+            read_fence: ReadFence::default(),
+            log_fork_check: fork::LogForkCheck::default(),
             unfilled_snapshots: Vec::new(),
             quorum_check: QuorumCheck::default(),
             quiescence: Quiescence::default(),
@@ -403,13 +403,13 @@ impl<M: Machine> Group<M> {
     /// nothing until the store calls [`Self::grant_claim`].
     pub(crate) fn pending_claim(&self) -> Option<&Shard> {
         // If raft-rs has just accepted a snapshot, it covers that entry, and its rows already occupy the range.
-        self.unapplied.claim().filter(|_| self.raft.snap().is_none())
+        self.apply_queue.range_claim().filter(|_| self.raft.snap().is_none())
     }
 
     /// Allows the next call of [`Self::ready`] to apply the entry that takes over the key range of
     /// [`Self::pending_claim`]. The caller guarantees that the range is free during that call.
     pub(crate) fn grant_claim(&mut self) {
-        self.unapplied.grant_claim();
+        self.apply_queue.grant_claim();
     }
 
     /// Returns whether this replica has [left](Self::leave) its group.
@@ -432,8 +432,8 @@ impl<M: Machine> Group<M> {
     /// Returns whether the epoch, leader or term has changed since the last call.
     pub(crate) fn take_route_changed(&mut self) -> bool {
         let (leader, term) = self.leadership();
-        let news = self.machine.as_ref().map(|machine| (machine.epoch(), leader, term));
-        std::mem::replace(&mut self.reported_leadership, news) != news
+        let current = self.machine.as_ref().map(|machine| (machine.epoch(), leader, term));
+        std::mem::replace(&mut self.reported_leadership, current) != current
     }
 
     /// Returns the term and last index if this replica is the leader, has applied its whole log, and has no pending
@@ -464,9 +464,9 @@ impl<M: Machine> Group<M> {
                 let progress = raft.prs().get(id).expect("listed just now");
                 let silent = self.silent_ticks(id);
                 let is_silent = self.is_silent(id);
-                let is_near = progress.matched >= kept_from && progress.state != raft::ProgressState::Snapshot;
-                let answers = !is_silent && !self.is_slow(id) && !self.peers.is_unreachable(id);
-                if id == raft.id || is_near && answers {
+                let has_retained_entries = progress.matched >= kept_from && progress.state != raft::ProgressState::Snapshot;
+                let is_responsive = !is_silent && !self.is_slow(id) && !self.peers.is_unreachable(id);
+                if id == raft.id || has_retained_entries && is_responsive {
                     status.caught_up.push(ReplicaId(id));
                 } else if is_silent {
                     status.silent.push((ReplicaId(id), self.config.tick * silent as u32));
@@ -493,7 +493,7 @@ impl<M: Machine> Group<M> {
         self.retry_failover_election();
         self.retry_snapshots();
         self.probe_for_lost_appends();
-        self.tick_rounds();
+        self.tick_heartbeat_rounds();
         self.repeat_transfer();
         self.start_pending_transfer();
         self.handle_role_change();

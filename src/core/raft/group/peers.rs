@@ -3,8 +3,8 @@
 //! | field | on a role or term change | on the peer's removal |
 //! |---|---|---|
 //! | `flow`, `round_latency` | cleared | cleared |
-//! | `heard_at`, `returned_at`, `retain_log_until` | | cleared |
-//! | `is_unreachable`, `is_absent`, `snapshot_idle_ticks` | | |
+//! | `heard_at`, `silence_ended_at`, `retain_log_until` | | cleared |
+//! | `is_unreachable`, `was_lost_at_quiesce`, `snapshot_idle_ticks` | | |
 //!
 //! The last three fields are cleared by their own events: the peer's next message, the next quiescence, and the end of
 //! the snapshot transfer.
@@ -18,11 +18,11 @@ struct PeerState {
     /// The tick at which the peer's last message arrived.
     heard_at: Option<u64>,
     /// The tick at which the peer was first heard from again after being silent.
-    returned_at: Option<u64>,
+    silence_ended_at: Option<u64>,
     /// Whether the peer's store was reported unreachable since its last message.
     is_unreachable: bool,
     /// Whether the peer's store was lost when the group quiesced. If so, its silence keeps counting during quiescence.
-    is_absent: bool,
+    was_lost_at_quiesce: bool,
     /// The time that the peer took to respond to its last heartbeat round.
     round_latency: Option<Duration>,
     flow: FollowerFlow,
@@ -51,11 +51,11 @@ impl Peers {
 
     #[inline]
     fn entry(&mut self, id: u64) -> &mut PeerState {
-        let place = self.0.iter().position(|(own, _)| *own >= id).unwrap_or(self.0.len());
-        if self.0.get(place).is_none_or(|(own, _)| *own != id) {
-            self.0.insert(place, (id, PeerState::default()));
+        let index = self.0.iter().position(|(own, _)| *own >= id).unwrap_or(self.0.len());
+        if self.0.get(index).is_none_or(|(own, _)| *own != id) {
+            self.0.insert(index, (id, PeerState::default()));
         }
-        &mut self.0[place].1
+        &mut self.0[index].1
     }
 
     fn all(&mut self) -> impl Iterator<Item = &mut PeerState> {
@@ -72,8 +72,8 @@ impl Peers {
     /// Updates the peers after a membership change at tick `now`. New members count as just heard from.
     pub fn on_membership_change(&mut self, members: &BTreeSet<u64>, now: u64) {
         for (_, removed) in self.0.iter_mut().filter(|(id, _)| !members.contains(id)) {
-            let PeerState { is_unreachable, is_absent, snapshot_idle_ticks, .. } = *removed;
-            *removed = PeerState { is_unreachable, is_absent, snapshot_idle_ticks, ..PeerState::default() };
+            let PeerState { is_unreachable, was_lost_at_quiesce, snapshot_idle_ticks, .. } = *removed;
+            *removed = PeerState { is_unreachable, was_lost_at_quiesce, snapshot_idle_ticks, ..PeerState::default() };
         }
         self.0.retain(|(_, peer)| *peer != PeerState::default());
         for id in members {
@@ -90,7 +90,7 @@ impl Peers {
         let peer = self.entry(id);
         peer.heard_at = Some(now);
         if was_silent {
-            peer.returned_at = Some(now);
+            peer.silence_ended_at = Some(now);
         }
     }
 
@@ -99,8 +99,8 @@ impl Peers {
         self.get(id)?.heard_at
     }
 
-    pub fn returned_at(&self, id: u64) -> Option<u64> {
-        self.get(id)?.returned_at
+    pub fn silence_ended_at(&self, id: u64) -> Option<u64> {
+        self.get(id)?.silence_ended_at
     }
 
     pub fn mark_unreachable(&mut self, id: u64) {
@@ -120,21 +120,21 @@ impl Peers {
     /// Records which replicas are `absent` as the group quiesces.
     pub fn quiesce(&mut self, absent: &BTreeSet<u64>) {
         for peer in self.all() {
-            peer.is_absent = false;
+            peer.was_lost_at_quiesce = false;
         }
         for id in absent {
-            self.entry(*id).is_absent = true;
+            self.entry(*id).was_lost_at_quiesce = true;
         }
     }
 
-    pub fn is_absent(&self, id: u64) -> bool {
-        self.get(id).is_some_and(|peer| peer.is_absent)
+    pub fn was_lost_at_quiesce(&self, id: u64) -> bool {
+        self.get(id).is_some_and(|peer| peer.was_lost_at_quiesce)
     }
 
     /// Resets the silence of the peers when the group wakes at tick `now`, except for those that were absent when it
     /// quiesced.
     pub fn wake(&mut self, now: u64) {
-        for peer in self.all().filter(|peer| !peer.is_absent && peer.heard_at.is_some()) {
+        for peer in self.all().filter(|peer| !peer.was_lost_at_quiesce && peer.heard_at.is_some()) {
             peer.heard_at = Some(now);
         }
     }

@@ -67,8 +67,8 @@ impl<M: Machine> Group<M> {
         if !self.quiescence.is_quiesced || self.is_leader() {
             return false;
         }
-        let is_order = matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgSnapshot | MsgTimeoutNow);
-        message.term < self.raft.term || message.term == self.raft.term && !is_order
+        let is_from_leader = matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgSnapshot | MsgTimeoutNow);
+        message.term < self.raft.term || message.term == self.raft.term && !is_from_leader
     }
 
     /// Wakes a follower whose leader's store has been silent for an election timeout. The replica campaigns as if it
@@ -91,7 +91,7 @@ impl<M: Machine> Group<M> {
         let absent = self.replicas_on(lost);
         planted!(StayAbsent, let absent = {
             let members = self.raft.prs().iter().map(|(id, _)| *id);
-            members.filter(|id| self.peers.is_absent(*id)).chain(absent).collect()
+            members.filter(|id| self.peers.was_lost_at_quiesce(*id)).chain(absent).collect()
         });
         self.peers.quiesce(&absent);
         probe!(Raft, !absent.is_empty(), "a group goes quiet without a replica whose store is lost");
@@ -108,8 +108,8 @@ impl<M: Machine> Group<M> {
     fn can_quiesce(&self, lost: &BTreeSet<StoreId>) -> bool {
         let raft = &self.raft;
         let last = raft.raft_log.last_index();
-        let is_done = raft.raft_log.committed == last && self.apply_state.applied == last && self.unapplied.len() == 0;
-        let has_no_reads = self.reads.len() == self.reads.len_direct() && self.reads.oldest_round_start().is_none();
+        let is_done = raft.raft_log.committed == last && self.apply_state.applied == last && self.apply_queue.len() == 0;
+        let has_no_reads = self.reads.len() == self.reads.direct_read_count() && self.reads.oldest_round_start().is_none();
         let is_idle = self.proposals.len() == 0 && has_no_reads && raft.lead_transferee.is_none();
         let is_member = self.machine.as_ref().is_some_and(|machine| machine.peer(self.apply_state.replica).is_some());
         if !is_done || !is_idle || !is_member || !self.unfilled_snapshots.is_empty() {
@@ -135,16 +135,16 @@ impl<M: Machine> Group<M> {
     }
 
     fn replicas_on(&self, stores: &BTreeSet<StoreId>) -> BTreeSet<u64> {
-        let home = |id: u64| self.machine.as_ref()?.peer(ReplicaId(id)).map(|peer| peer.store);
+        let store_of = |id: u64| self.machine.as_ref()?.peer(ReplicaId(id)).map(|peer| peer.store);
         let all = self.raft.prs().iter().map(|(id, _)| *id);
-        all.filter(|id| home(*id).is_some_and(|store| stores.contains(&store))).collect()
+        all.filter(|id| store_of(*id).is_some_and(|store| stores.contains(&store))).collect()
     }
 
     /// Returns the number of ticks since the leader last heard from `id`. While the group is quiesced no messages are
     /// expected, so the result is zero unless the replica was already absent.
     pub(super) fn silent_ticks(&self, id: u64) -> u64 {
         let heard = self.peers.heard_at(id).unwrap_or(0).max(self.role_changed_at);
-        if self.quiescence.is_quiesced && !self.peers.is_absent(id) { 0 } else { self.ticks - heard }
+        if self.quiescence.is_quiesced && !self.peers.was_lost_at_quiesce(id) { 0 } else { self.ticks - heard }
     }
 
     pub(super) fn is_silent(&self, id: u64) -> bool {

@@ -59,7 +59,7 @@ impl<M: Machine> Group<M> {
         // Wake first, because a quiesced group does not count ticks.
         self.wake();
         let steady_ticks = STABLE_PEER_TIMEOUTS * self.config.election_ticks as u64;
-        if self.peers.returned_at(to.0).is_none_or(|at| self.ticks >= at + steady_ticks) {
+        if self.peers.silence_ended_at(to.0).is_none_or(|at| self.ticks >= at + steady_ticks) {
             self.transfer_leadership(to);
         }
     }
@@ -166,12 +166,12 @@ impl<M: Machine> Group<M> {
 
     /// Records the sender's latency if `message` is the response to a heartbeat round.
     pub(super) fn record_round_latency(&mut self, message: &Message) {
-        let is_answer = message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.is_leader();
-        let is_current = is_answer && message.term == self.raft.term;
-        let asked = Reads::round_start_time(self.apply_state.replica.0, self.incarnation.0, &message.context)
+        let is_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.is_leader();
+        let is_current = is_response && message.term == self.raft.term;
+        let started_at = Reads::round_start_time(self.apply_state.replica.0, self.incarnation.0, &message.context)
             .filter(|_| is_current);
-        if let Some(asked) = asked {
-            self.peers.set_round_latency(message.from, self.now().since(asked));
+        if let Some(started_at) = started_at {
+            self.peers.set_round_latency(message.from, self.now().since(started_at));
             if self.is_slow(message.from) {
                 // A round completes with a quorum, so the group may have quiesced already. Resume ticking, because only
                 // a new round can clear the sender's slow status.
@@ -182,7 +182,7 @@ impl<M: Machine> Group<M> {
 
     /// Checks the heartbeat rounds on each tick. A leader steps down if its oldest round has timed out, and starts a
     /// new round when one is due. A follower rejects its reads if they have timed out.
-    pub(super) fn tick_rounds(&mut self) {
+    pub(super) fn tick_heartbeat_rounds(&mut self) {
         if !self.is_leader() {
             return self.refuse_timed_out_reads();
         }
@@ -190,9 +190,9 @@ impl<M: Machine> Group<M> {
             return;
         }
         let now = self.now();
-        let time_out = self.election_timeout();
+        let timeout = self.election_timeout();
         let oldest = self.reads.oldest_round_start();
-        if oldest.is_some_and(|asked| now.since(asked) > time_out * 2) {
+        if oldest.is_some_and(|started_at| now.since(started_at) > timeout * 2) {
             let shard = self.shard;
             let replica = self.apply_state.replica;
             let term = self.raft.term;
@@ -201,7 +201,7 @@ impl<M: Machine> Group<M> {
             self.quorum_check.stepped_down = true;
             return self.raft.step_down();
         }
-        if oldest.is_none() && now.since(self.quorum_check.last_round_at) >= time_out {
+        if oldest.is_none() && now.since(self.quorum_check.last_round_at) >= timeout {
             self.start_read_index_round();
         }
     }
@@ -209,8 +209,8 @@ impl<M: Machine> Group<M> {
     /// Rejects all reads on a follower if the leader is slow to respond, or if this replica is slow to reach the read
     /// index. The router then sends the reads to the leader.
     fn refuse_timed_out_reads(&mut self) {
-        let patience = self.election_timeout() / FOLLOWER_READ_TIMEOUT_DIVISOR;
-        if self.reads.oldest_pending_start().is_some_and(|asked| self.now().since(asked) > patience) {
+        let timeout = self.election_timeout() / FOLLOWER_READ_TIMEOUT_DIVISOR;
+        if self.reads.oldest_pending_start().is_some_and(|started_at| self.now().since(started_at) > timeout) {
             probe!(Raft, "a follower refuses reads that have waited too long");
             self.next_ready.refused_reads.extend(self.reads.abort_all());
         }

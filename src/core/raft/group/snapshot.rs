@@ -56,7 +56,7 @@ impl<M: Machine> Group<M> {
         // old rows to delete them, so every restart would resume the installation and hit that page again.
         let needed =
             if self.is_witness && self.machine.is_some() { SnapshotVerdict::Outdated } else { SnapshotVerdict::Needed };
-        if self.unapplied.needs_snapshot() && self.is_log_covered_by(metadata.index) {
+        if self.apply_queue.needs_snapshot() && self.is_log_covered_by(metadata.index) {
             return needed;
         }
         let log = &raft.raft_log;
@@ -104,14 +104,14 @@ impl<M: Machine> Group<M> {
         view: &View,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
-        let promised = std::mem::take(&mut self.unfilled_snapshots);
-        if promised.is_empty() || !self.is_leader() {
+        let placeholders = std::mem::take(&mut self.unfilled_snapshots);
+        if placeholders.is_empty() || !self.is_leader() {
             return Ok(());
         }
         let row = ApplyState::read(view, self.shard)?.filter(|row| row.is_initialised());
         let row = row.ok_or_else(|| EngineError::CorruptRow(format!("{}: a leader without a row", self.shard)))?;
         let snapshot = snapshot(&row, encode(&(row.rolling_hash, M::snapshot(&row.machine, view)?)));
-        for mut message in promised.into_iter().filter(|message| message.term == self.raft.term) {
+        for mut message in placeholders.into_iter().filter(|message| message.term == self.raft.term) {
             message.set_snapshot(snapshot.clone());
             self.peers.begin_snapshot(message.to);
             out.send_before_commit.extend(self.to_outgoing(&message));

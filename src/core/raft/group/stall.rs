@@ -10,29 +10,29 @@
 //! Invariant: a snapshot that the log does not need is installed only if it covers the whole log, so the replica never
 //! loses an entry that it has acknowledged.
 
-use super::{apply_queue::Stall, *};
+use super::{apply_queue::CorruptValueStall, *};
 use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
     /// Returns the key whose corrupt value prevents this replica from applying its log, if any.
     pub(crate) fn stalled_key(&self) -> Option<&Bytes> {
         // If raft-rs has just accepted a snapshot, it covers the stalled entry.
-        self.unapplied.stalled_key().filter(|_| self.raft.snap().is_none())
+        self.apply_queue.stalled_key().filter(|_| self.raft.snap().is_none())
     }
 
     /// Makes the next call of [`Self::ready`] retry the entry that needs a corrupt value, because the value may have
     /// been repaired.
     pub(crate) fn retry_stalled(&mut self) {
-        self.unapplied.retry();
+        self.apply_queue.retry();
     }
 
     /// Resolves a stall with a snapshot, after other replicas have applied the entry and overwritten the value. A
     /// follower requests the snapshot. A leader transfers leadership first.
     pub(crate) fn catch_up_by_snapshot(&mut self) {
-        if self.unapplied.stalled_key().is_none() {
+        if self.apply_queue.stalled_key().is_none() {
             return;
         }
-        self.unapplied.set_needs_snapshot(true);
+        self.apply_queue.set_needs_snapshot(true);
         if self.is_leader() {
             // Fail the pending proposals. The transfer would wait for them, and they are blocked by the corrupt value.
             self.proposals.abort_all(&mut self.next_ready.outcomes);
@@ -45,13 +45,13 @@ impl<M: Machine> Group<M> {
     /// Stops waiting for a snapshot and resumes appending. Called when the shard has a lost value, which prevents its
     /// leader from sending one.
     pub(crate) fn cancel_snapshot_wait(&mut self) {
-        self.unapplied.set_needs_snapshot(false);
+        self.apply_queue.set_needs_snapshot(false);
     }
 
     /// Sets whether the shard has a lost value that an administrator has discarded but that is not deleted yet. If so,
     /// a stalled replica keeps appending despite a backlog.
     pub(crate) fn set_awaits_deletion(&mut self, awaits_deletion: bool) {
-        self.unapplied.set_awaits_deletion(awaits_deletion);
+        self.apply_queue.set_awaits_deletion(awaits_deletion);
     }
 
     /// Makes a stalled leader apply the entry as if the key did not exist. Called when no replica has the value and an
@@ -59,15 +59,15 @@ impl<M: Machine> Group<M> {
     /// snapshot.
     pub(crate) fn discard_lost_value(&mut self) {
         if self.is_leader() && self.raft.commit_to_current_term() {
-            self.unapplied.retry_without_row();
+            self.apply_queue.retry_without_row();
         }
     }
 
     /// Removes the corrupt row if [`Self::discard_lost_value`] requested it. Runs just before the entry that needs the
     /// row is retried.
     #[inline]
-    pub(super) fn discard_row(&mut self, stall: Option<&Stall>, batch: &mut Batch) -> Result<(), EngineError> {
-        let Some(key) = stall.and_then(Stall::key_to_discard) else { return Ok(()) };
+    pub(super) fn discard_row(&mut self, stall: Option<&CorruptValueStall>, batch: &mut Batch) -> Result<(), EngineError> {
+        let Some(key) = stall.and_then(CorruptValueStall::key_to_discard) else { return Ok(()) };
         self.machine.as_mut().expect("only a machine applies").discard_corrupt_row(key, batch)
     }
 

@@ -23,14 +23,14 @@ impl<M: Machine> Group<M> {
             return Err(Refused::Overloaded);
         }
         let encoded = encode(command);
-        let row_use = M::row_access(command);
-        if encoded.len() as u64 > self.config.max_entry_bytes && row_use != RowAccess::Imports {
+        let row_access = M::row_access(command);
+        if encoded.len() as u64 > self.config.max_entry_bytes && row_access != RowAccess::Imports {
             return Err(Refused::TooLarge);
         }
         match M::membership_change(command) {
             Some(change) => self.propose_membership(token, change, encoded),
             None => {
-                self.proposals.queued.push((token, encoded, row_use));
+                self.proposals.queued.push((token, encoded, row_access));
                 Ok(())
             }
         }
@@ -63,7 +63,7 @@ impl<M: Machine> Group<M> {
     /// Returns whether [`Self::ready`] has work to do. Always false between `ready` and [`Self::advance`], because a
     /// store may visit a group twice in one turn.
     pub fn has_work(&self) -> bool {
-        self.pending_ready.is_none() && self.has_input()
+        self.pending_ready.is_none() && self.has_reads_or_other_work()
     }
 
     /// Returns whether this replica is the leader and has uncommitted entries.
@@ -72,20 +72,20 @@ impl<M: Machine> Group<M> {
         self.is_leader() && log.committed < log.last_index()
     }
 
-    fn has_input(&self) -> bool {
+    fn has_reads_or_other_work(&self) -> bool {
         self.reads.has_ready(self.readable_index()) || self.has_non_read_work()
     }
 
     /// Takes the reads that can be served, as a fast path that replaces [`Self::ready`]. Returns `None` if the group
     /// has other work too.
     pub(crate) fn take_reads_if_idle(&mut self) -> Option<Vec<Token>> {
-        let is_alone = self.pending_ready.is_none() && !self.has_non_read_work();
-        is_alone.then(|| self.reads.take_ready(self.readable_index()))
+        let has_only_reads = self.pending_ready.is_none() && !self.has_non_read_work();
+        has_only_reads.then(|| self.reads.take_ready(self.readable_index()))
     }
 
     fn has_non_read_work(&self) -> bool {
         self.raft.has_ready()
-            || self.unapplied.has_work() && !self.withholds_entries()
+            || self.apply_queue.has_work() && !self.witness_skips_apply()
             || self.is_compaction_requested()
             || !self.proposals.queued.is_empty()
             || self.can_start_read_index()
@@ -104,7 +104,7 @@ impl<M: Machine> Group<M> {
         // The batch's view dates from the last `advance`, so it reflects the applied index before this turn.
         let applied_in_view = self.apply_state.applied;
         self.flush_proposals();
-        self.advance_fence();
+        self.advance_read_fence();
         self.flush_reads();
         let mut out = std::mem::take(&mut self.next_ready);
         out.trace_events.extend(self.commit_trace_event());
@@ -117,7 +117,7 @@ impl<M: Machine> Group<M> {
                 state.index > applied_in_view && !self.is_leader(),
                 "a follower's read index is ahead of what it has applied"
             );
-            self.reads.confirm(&state.request_ctx, state.index.max(self.fence.index));
+            self.reads.confirm(&state.request_ctx, state.index.max(self.read_fence.index));
         }
         probe!(
             Raft,
@@ -140,9 +140,9 @@ impl<M: Machine> Group<M> {
         self.collect_messages(ready.take_persisted_messages(), &mut out.send_after_commit);
         if !ready.snapshot().is_empty() {
             // The snapshot is beyond the commit index, so it covers all entries that were waiting to be applied.
-            let covered = self.unapplied.len();
+            let covered = self.apply_queue.len();
             planted!(ApplyBehindSnapshot, let covered = 0);
-            self.unapplied.skip(covered);
+            self.apply_queue.skip(covered);
             self.install_snapshot(ready.snapshot().clone(), batch, &mut out)?;
             out.last_timestamped = Some(TimestampedEntry {
                 index: self.apply_state.applied,
@@ -175,10 +175,10 @@ impl<M: Machine> Group<M> {
                 });
             }
         }
-        self.unapplied.push(ready.take_committed_entries());
-        let is_withheld = self.withholds_entries();
-        probe!(Raft, is_withheld && self.unapplied.len() > 0, "a witness leaves committed entries unapplied");
-        let entries = if is_withheld { Vec::new() } else { self.unapplied.take_entries() };
+        self.apply_queue.push(ready.take_committed_entries());
+        let is_withheld = self.witness_skips_apply();
+        probe!(Raft, is_withheld && self.apply_queue.len() > 0, "a witness leaves committed entries unapplied");
+        let entries = if is_withheld { Vec::new() } else { self.apply_queue.take_entries() };
         let changes_members = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         let has_applied = self.apply(entries, batch, &mut out)?;
         self.raft.mut_store().evict_applied(applied_in_view);
@@ -254,15 +254,15 @@ impl<M: Machine> Group<M> {
             let mut commands = Vec::new();
             let mut bytes = 0;
             let mut reads = 0;
-            while let Some((token, command, row_use)) = queued.next_if(|(_, command, row_use)| {
+            while let Some((token, command, row_access)) = queued.next_if(|(_, command, row_access)| {
                 bytes == 0
-                    || bytes + command.len() as u64 <= self.config.batch_bytes_max && *row_use != RowAccess::Imports
+                    || bytes + command.len() as u64 <= self.config.batch_bytes_max && *row_access != RowAccess::Imports
             }) {
                 bytes += command.len() as u64;
                 tokens.push(token);
                 commands.push(Bytes::from(command));
-                reads += u32::from(row_use == RowAccess::Reads);
-                if matches!(row_use, RowAccess::Copies | RowAccess::Imports) || reads == ENTRY_ROW_READS_MAX.get() {
+                reads += u32::from(row_access == RowAccess::Reads);
+                if matches!(row_access, RowAccess::Copies | RowAccess::Imports) || reads == ENTRY_ROW_READS_MAX.get() {
                     break;
                 }
             }
@@ -283,14 +283,14 @@ impl<M: Machine> Group<M> {
 
     /// Reads the entries that lagging followers need, and lets raft-rs send them.
     fn read_entries(&mut self, view: &View) -> Result<(), EngineError> {
-        for wanted in self.raft.mut_store().take_fetch_requests() {
+        for request in self.raft.mut_store().take_fetch_requests() {
             // Skip followers whose window is full. Their next acknowledgement makes raft-rs repeat the request.
-            let Some(credit) = self.fetch_credit(wanted.from) else { continue };
+            let Some(credit) = self.fetch_credit(request.from) else { continue };
             let bytes_max = self.read_bytes_max.min(credit);
-            let patience = self.take_log_blocking_mode();
-            match patience.run(|| self.raft.mut_store().read(&wanted, bytes_max, view)) {
-                Ok(()) => self.raft.on_entries_fetched(wanted.context),
-                Err(EngineError::NotCached(miss)) => self.wait_for_log_prefetch(wanted, miss),
+            let mode = self.take_log_blocking_mode();
+            match mode.run(|| self.raft.mut_store().read(&request, bytes_max, view)) {
+                Ok(()) => self.raft.on_entries_fetched(request.context),
+                Err(EngineError::NotCached(miss)) => self.wait_for_log_prefetch(request, miss),
                 Err(error) => return Err(error),
             }
         }
@@ -330,18 +330,18 @@ impl<M: Machine> Group<M> {
     /// Reports that the batch of the last [`Self::ready`] is committed, and returns the messages that may now be sent.
     pub fn advance(&mut self) -> Vec<Outgoing> {
         let Some(ready) = self.pending_ready.take() else { return Vec::new() };
-        let farewell = self.step_down_if_removed();
+        let final_messages = self.step_down_if_removed();
         let mut light = self.raft.advance(*ready, self.apply_state.applied);
-        self.unapplied.push(light.take_committed_entries());
+        self.apply_queue.push(light.take_committed_entries());
         let mut messages = Vec::new();
         let mut after = Vec::new();
-        self.collect_messages(farewell, &mut messages);
+        self.collect_messages(final_messages, &mut messages);
         self.collect_messages(
             light.take_messages(),
             if self.has_unapplied_conf_change() { &mut after } else { &mut messages },
         );
         self.next_ready.send_after_commit.extend(after);
-        if let Some(message) = self.leader_change.take_delayed() {
+        if let Some(message) = self.leader_change.take_delayed_timeout_now() {
             self.on_timeout_now(*message);
         }
         self.start_pending_transfer();

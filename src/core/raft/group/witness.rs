@@ -24,7 +24,7 @@ impl<M: Machine> Group<M> {
     /// apply if it has left its group for a recovery from quorum loss. So does a witness that leads, once a quorum has
     /// its log, because another replica can then be elected if this node exits.
     #[inline]
-    pub(super) fn withholds_entries(&self) -> bool {
+    pub(super) fn witness_skips_apply(&self) -> bool {
         planted!(WitnessServesReads if self.reads.len() > 0, return false);
         let must_try = || self.has_left || self.is_leader() && self.raft.commit_to_current_term();
         self.is_witness && !must_try() && self.raft.store().bytes() <= UNAPPLIED_BYTES_MAX

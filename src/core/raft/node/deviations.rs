@@ -115,9 +115,9 @@ impl Node {
     pub fn step_down_as_removed(&mut self) -> Vec<Message> {
         self.broadcast_commit();
         // Take the messages before stepping down: raft-rs holds a follower's messages back until the next sync.
-        let farewell = std::mem::take(&mut self.raw.raft.msgs);
+        let final_messages = std::mem::take(&mut self.raw.raft.msgs);
         self.step_down();
-        farewell
+        final_messages
     }
 
     /// Returns whether the replica is still in its group's initial state, with no vote, no entry and no later term.
@@ -183,7 +183,7 @@ impl Node {
     }
 
     /// Returns whether follower `id` is in the probe state at `index`, and has already acknowledged that index.
-    pub fn is_probed_at_match(&self, id: u64, index: u64) -> bool {
+    pub fn is_probing_at_matched_index(&self, id: u64, index: u64) -> bool {
         self.prs().get(id).is_some_and(|progress| {
             progress.state == ProgressState::Probe && progress.matched == index && progress.next_idx == index + 1
         })
@@ -192,7 +192,7 @@ impl Node {
     /// Switches a follower that accepted an empty probe to the replicate state. raft-rs leaves the probe state only
     /// when a new entry is acknowledged, but the probe has served its purpose: the logs match at `index`.
     pub fn end_probe(&mut self, id: u64, index: u64) {
-        assert!(self.is_leader() && self.is_probed_at_match(id, index));
+        assert!(self.is_leader() && self.is_probing_at_matched_index(id, index));
         self.raw.raft.mut_prs().get_mut(id).expect("it was just checked").become_replicate();
         self.raw.raft.send_append(id);
     }
@@ -215,14 +215,14 @@ impl Node {
     /// append, so that the leader sends the rest and `group::fork` can compare them. Acknowledging less is always safe.
     pub fn step_append_below_commit(&mut self, append: Message) {
         assert!(append.index < self.raft_log.committed);
-        let shown = append.index + append.entries.len() as u64;
+        let last_in_append = append.index + append.entries.len() as u64;
         let sent = self.msgs.len();
         self.step(append);
         planted!(IgnoreForkedLog, return);
         if !self.commit_to_current_term()
-            && let Some(answer) = self.raw.raft.msgs.get_mut(sent)
+            && let Some(response) = self.raw.raft.msgs.get_mut(sent)
         {
-            answer.index = answer.index.min(shown);
+            response.index = response.index.min(last_in_append);
         }
     }
 
@@ -235,8 +235,8 @@ impl Node {
     /// confirms no read. It only states that this follower is in the leader's term, which is true.
     pub fn wake_leader(&mut self) {
         assert!(self.has_leader());
-        let answer = self.message(MessageType::MsgHeartbeatResponse, self.leader_id);
-        self.raw.raft.msgs.push(answer);
+        let response = self.message(MessageType::MsgHeartbeatResponse, self.leader_id);
+        self.raw.raft.msgs.push(response);
     }
 
     fn message(&self, msg_type: MessageType, to: u64) -> Message {
@@ -254,9 +254,9 @@ impl Node {
     /// on arrival. The request is a rejection, which promises nothing and only changes what the leader sends.
     pub fn request_snapshot_once(&mut self) {
         assert!(self.has_leader());
-        let answer = self.message(MessageType::MsgAppendResponse, self.leader_id);
+        let response = self.message(MessageType::MsgAppendResponse, self.leader_id);
         let last = self.raft_log.last_index();
-        let request = Message { index: last, reject: true, reject_hint: last, request_snapshot: last, ..answer };
+        let request = Message { index: last, reject: true, reject_hint: last, request_snapshot: last, ..response };
         self.raw.raft.msgs.push(request);
     }
 
