@@ -82,7 +82,7 @@ const ATTEMPTS_BEFORE_RESTART: usize = 4;
 
 // The reasons for keeping quarantined files, as shown to the administrator.
 const KEPT_AFTER_RECOVERY: &str = "they may have the only copy of writes that `ctl recover` has lost";
-const KEPT_FOR_UNKNOWN_CLUSTER: &str = "it cannot tell that they are of this cluster";
+const KEPT_FOR_UNKNOWN_CLUSTER: &str = "it cannot tell whether they belong to this cluster";
 
 /// The state of a data directory during one run of its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -238,7 +238,7 @@ impl DataDirLifecycle {
             (DataDirState::Removing, Event::Done) => self.keep_quarantined(KEPT_FOR_UNKNOWN_CLUSTER, local),
             (DataDirState::KeepingQuarantined, Event::Done) if local.has_quarantined_files => Action::WaitPollInterval,
             (DataDirState::KeepingQuarantined, Event::Done) => self.trust_files(local),
-            (state, event) => unreachable!("no action of {state:?} ends with {event:?}"),
+            (state, event) => unreachable!("unexpected event {event:?} in state {state:?}"),
         }
     }
 
@@ -275,7 +275,7 @@ impl DataDirLifecycle {
         assert_eq!(
             self.state,
             DataDirState::Opening { failures: 0 },
-            "files are taken back only while no node has them open"
+            "quarantined files can be restored only before the engines are opened"
         );
         let rejection = evidence.objection_to_store().or_else(|| evidence.reason_files_may_be_stale());
         planted!(TakeBackUnchecked, let rejection = None);
@@ -289,7 +289,7 @@ impl DataDirLifecycle {
         if fault == ReadFault::Unreadable
             && let Some(pause) = OPEN_RETRY_DELAYS_SECS.get(failures).copied().map(Duration::from_secs)
         {
-            log::warn!(error = message, ?pause, "the disk cannot read the data folder: this node tries again");
+            log::warn!(error = message, ?pause, "failed to read the data directory; this node tries again");
             self.state = DataDirState::Opening { failures: failures + 1 };
             return Action::Sleep(pause);
         }
@@ -315,7 +315,7 @@ impl DataDirLifecycle {
 
     /// Treats the files in use as healthy, and moves on to any quarantined files.
     fn trust_files(&mut self, local: &DataDirStatus) -> Action {
-        assert!(self.marker.is_none(), "a marked folder is not trusted");
+        assert!(self.marker.is_none(), "cannot trust a data directory that has a corruption marker");
         (self.keep_reason, self.verification_retry) = (None, RetrySchedule::default());
         if local.has_quarantined_files {
             self.state = DataDirState::Refilling(RedundancyCheckPhase::Waiting);
@@ -332,7 +332,7 @@ impl DataDirLifecycle {
                 | DataDirState::Restarting
                 | DataDirState::Leaving(AbandonCause::EngineFailed { .. } | AbandonCause::Unreadable, _)
         );
-        assert!(!has_failed && self.state != DataDirState::Abandoned, "only the first error of a run is judged");
+        assert!(!has_failed && self.state != DataDirState::Abandoned, "only the first read error since startup may be reported");
         // Without other replicas, abandoning the files would lose the data, so the administrator must decide.
         if !local.has_peers {
             return Action::Exit(Exit::DiskError(message));
@@ -347,12 +347,12 @@ impl DataDirLifecycle {
     /// Decides whether to restart or to abandon the files, once the corruption marker file with the new error is
     /// durable.
     fn on_marker_saved(&mut self, fault: ReadFault) -> Action {
-        let runs = self.marker.as_ref().expect("it was just saved").failed_runs();
+        let runs = self.marker.as_ref().expect("the corruption marker was just saved").failed_runs();
         planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
         if fault == ReadFault::Unreadable && runs < PERSISTENT_ERROR_COUNT {
             log::error!(
                 error = self.error_message,
-                "the disk cannot read a file: this node starts again, and reads it anew"
+                "failed to read a data file; this node starts again to reread it"
             );
             self.state = DataDirState::Restarting;
             // Wait longer if the error has occurred before, to give it more time to clear.
@@ -360,7 +360,7 @@ impl DataDirLifecycle {
         }
         log::error!(
             error = self.error_message,
-            "a file is damaged: this node replaces its files as soon as the others can do without it"
+            "a data file is corrupt; this node will replace its files as soon as the cluster can do without it"
         );
         self.try_to_abandon_files(AbandonCause::EngineFailed { attempts_left: ATTEMPTS_BEFORE_RESTART })
     }
@@ -377,7 +377,7 @@ impl DataDirLifecycle {
         if now < self.recheck_retry.next_attempt_at {
             return self.abandon_files_if_corrupt(now, failed_checks, local);
         }
-        let marker = self.marker.as_ref().expect("only a mark makes a folder suspect");
+        let marker = self.marker.as_ref().expect("a suspect data directory has a corruption marker");
         // Only the engine can distinguish a zeroed block from one that was never written. Rereading the files would
         // miss the corruption, so treat it as confirmed.
         if marker.has_zeroed_block() {
@@ -402,7 +402,7 @@ impl DataDirLifecycle {
             None => {
                 log::warn!(
                     previous_error = self.error_message,
-                    "all files were read again and are sound: they no longer count as damaged"
+                    "reread all data files without errors; clearing the corruption marker"
                 );
                 self.state = DataDirState::ClearingMarker;
                 return Action::ClearMarker(FilePermit(ClearMarker));
@@ -417,7 +417,7 @@ impl DataDirLifecycle {
 
     fn on_marker_cleared(&mut self, local: &DataDirStatus) -> Action {
         if self.marker.take().is_some_and(|marker| marker.needs_witnesses()) {
-            let reason = "its files are sound again, and only a start lets its witnesses apply";
+            let reason = "the data files are healthy again, and witness replicas need a restart to resume applying entries";
             return Action::Exit(Exit::Restart(reason.into()));
         }
         self.trust_files(local)
@@ -448,7 +448,7 @@ impl DataDirLifecycle {
             (RedundancyCheckPhase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
                 // Verify first, because the remaining quorum may have corruption that no read has detected yet.
                 Ok(()) => {
-                    log::info!("this node waits until the others have verified their data");
+                    log::info!("waiting for the other stores to verify their data");
                     self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Verifying);
                     return Action::Verify;
                 }
@@ -468,7 +468,7 @@ impl DataDirLifecycle {
                     Err(reason) => reason,
                 }
             }
-            (phase, event) => unreachable!("no action of {phase:?} ends with {event:?}"),
+            (phase, event) => unreachable!("unexpected event {event:?} in phase {phase:?}"),
         };
         self.keep_files(now, cause, phase, reason)
     }
@@ -487,7 +487,7 @@ impl DataDirLifecycle {
                 return self.restart();
             }
             AbandonCause::MarkerConfirmed => {
-                log::debug!(reason, "this node keeps its damaged files");
+                log::debug!(reason, "keeping the corrupt data files for now");
                 if phase != RedundancyCheckPhase::Surveying {
                     self.verification_retry.postpone(now);
                 }
@@ -495,7 +495,7 @@ impl DataDirLifecycle {
                 self.state = DataDirState::Suspect { failed_checks: PERSISTENT_ERROR_COUNT };
             }
             AbandonCause::EngineFailed { attempts_left } => {
-                log::warn!(reason, "this node keeps its damaged files");
+                log::warn!(reason, "keeping the corrupt data files for now");
                 self.state = DataDirState::Leaving(
                     AbandonCause::EngineFailed { attempts_left: attempts_left - 1 },
                     RedundancyCheckPhase::Waiting,
@@ -555,7 +555,7 @@ impl DataDirLifecycle {
                 self.verification_retry.postpone(now);
                 (RedundancyCheckPhase::Waiting, Action::WaitPollInterval)
             }
-            (phase, event) => unreachable!("no action of {phase:?} ends with {event:?}"),
+            (phase, event) => unreachable!("unexpected event {event:?} in phase {phase:?}"),
         };
         self.state = DataDirState::Refilling(phase);
         action
@@ -578,7 +578,7 @@ impl DataDirLifecycle {
         if !local.has_quarantined_files {
             return self.trust_files(local);
         }
-        log::warn!(reason, "the files that were set aside stay until an administrator removes them");
+        log::warn!(reason, "keeping the quarantined files until an administrator removes them");
         (self.state, self.keep_reason) = (DataDirState::KeepingQuarantined, Some(reason.into()));
         Action::WaitPollInterval
     }

@@ -64,11 +64,11 @@ impl ClusterSurvey {
         if let Some(other) =
             self.other_disks.iter().find(|other| other.is_quarantine_pending || other.corrupt_values > 0)
         {
-            return Err(format!("{} has damage of its own, and comes first", other.store));
+            return Err(format!("{} also has corrupt data, and must be repaired first", other.store));
         }
         // A store with a corrupt file cannot verify its rows, and each shard needs at least one verified replica.
         if self.other_disks.iter().filter(|other| other.corrupt_file.is_some()).count() + 1 >= REDUNDANT_VOTERS_MIN {
-            return Err("two other stores have damaged files too".into());
+            return Err("two other stores have corrupt files too".into());
         }
         Ok(())
     }

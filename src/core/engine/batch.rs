@@ -273,7 +273,7 @@ impl Batch {
 
     /// Ends the undo scope opened by [`Self::begin_undo_scope`], and keeps or rolls back its changes.
     pub(crate) fn end_undo_scope(&mut self, is_kept: bool) {
-        let (bytes, urgency) = self.before_undo_scope.take().expect("a part has begun");
+        let (bytes, urgency) = self.before_undo_scope.take().expect("an undo scope is open");
         if is_kept {
             self.urgency = self.urgency.max(urgency);
             return self.undo.clear();

@@ -53,7 +53,7 @@ impl BlockingMode {
     #[cold]
     pub(super) fn ensure_may_block(miss: CacheMiss) -> Result<(), EngineError> {
         let mode = BlockingMode::for_table(miss.table);
-        invariant!(mode != BlockingMode::Unspecified, "a turn waits for the disk at {miss:?}");
+        invariant!(mode != BlockingMode::Unspecified, "a ready cycle waits for the disk at {miss:?}");
         if mode == BlockingMode::NonBlocking { Err(EngineError::NotCached(Box::new(miss))) } else { Ok(()) }
     }
 }

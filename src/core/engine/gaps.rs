@@ -125,7 +125,7 @@ impl Gaps {
     fn evict_oldest(&mut self) {
         while self.known.len() > GAPS_MAX.get() {
             let oldest =
-                (0..self.known.len()).min_by_key(|index| self.known[*index].last_report).expect("there are some");
+                (0..self.known.len()).min_by_key(|index| self.known[*index].last_report).expect("the list of gaps is not empty");
             Arc::make_mut(&mut self.known).remove(oldest);
         }
     }

@@ -73,7 +73,7 @@ pub(super) fn read_with_header<T: FromStored>(
     stored: impl Fn(Table, &[u8]) -> Result<Option<Bytes>, EngineError>,
 ) -> Result<Option<T>, EngineError> {
     let Some(header) = stored(Table::Headers, key)? else { return Ok(None) };
-    let corruption_error = || EngineError::CorruptRow("the newer head of a row does not fit its value".into());
+    let corruption_error = || EngineError::CorruptRow("the updated header of a row does not match its value".into());
     let header = HeaderUpdate::parse(&header).ok_or_else(corruption_error)?;
     if let Some(row) = header.summary().and_then(T::from_summary) {
         return Ok(Some(row));

@@ -15,7 +15,7 @@ pub(crate) fn group_key_array(shard: ShardId) -> [u8; 8] {
 
 /// Decodes the shard id at the start of a key built by [`group_key`] or [`log_key`].
 pub fn shard_of(key: &[u8]) -> Result<ShardId, EngineError> {
-    let corruption_error = || EngineError::CorruptRow(format!("the key {key:?} does not begin with a shard"));
+    let corruption_error = || EngineError::CorruptRow(format!("the key {key:?} does not begin with a shard id"));
     key.first_chunk().map(|shard| ShardId(u64::from_be_bytes(*shard))).ok_or_else(corruption_error)
 }
 

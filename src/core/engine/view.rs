@@ -238,7 +238,7 @@ impl View {
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
         // redb accepts a reversed range, but here it would indicate a bug in the caller.
-        assert!(end.is_empty() || start <= end, "a scan from {start:?} to {end:?}");
+        assert!(end.is_empty() || start <= end, "scan range is reversed: {start:?} to {end:?}");
         let rows = self.0.tables.clone().scan(table, start, end, order)?;
         Ok(MergedScan::new(self.0.tables.clone(), &self.0.layers, table, (start, end), order, rows))
     }

@@ -200,10 +200,10 @@ impl Log {
     /// Appends entries, and removes the conflicting suffix that they overwrite.
     pub fn append(&mut self, entries: Vec<Entry>, batch: &mut Batch) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
-        assert!(first > self.truncated && first <= self.last() + 1, "{}: a gap in the log", self.shard);
+        assert!(first > self.truncated && first <= self.last() + 1, "{}: appended entries leave a gap in the log", self.shard);
         assert!(
             first > self.hard_state.commit || self.matches_committed_terms(&entries),
-            "{}: a committed entry changes",
+            "{}: append conflicts with a committed entry",
             self.shard
         );
         probe!(Raft, first <= self.last(), "a new leader overwrites uncommitted entries");
@@ -282,11 +282,11 @@ impl Log {
     pub fn set_hard_state(&mut self, hard: HardState, batch: &mut Batch) {
         assert!(
             hard.term >= self.hard_state.term && hard.commit >= self.hard_state.commit,
-            "{}: hard state goes back",
+            "{}: hard state term or commit index regressed",
             self.shard
         );
         let may_vote = hard.term > self.hard_state.term || [0, hard.vote].contains(&self.hard_state.vote);
-        assert!(may_vote, "{}: a second vote in term {}", self.shard, hard.term);
+        assert!(may_vote, "{}: voted twice in term {}", self.shard, hard.term);
         self.hard_state = hard;
         self.write_hard_state(batch);
     }
@@ -413,7 +413,7 @@ impl Storage for Log {
             run.front().is_some_and(|first| (first.index..first.index + run.len() as u64).contains(&low))
         };
         let Some(run) = [&self.unapplied_entries, &self.fetched_entries].into_iter().find(has_first) else {
-            assert!(context.can_async(), "{}: entry {low} is not applied, and not in memory", self.shard);
+            assert!(context.can_async(), "{}: entry {low} is needed for applying, but is not in memory", self.shard);
             let request = FetchRequest { from: low, context };
             let mut requests = self.fetch_requests.borrow_mut();
             if !requests.iter().any(|known| known.is_duplicate_of(&request)) {

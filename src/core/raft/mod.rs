@@ -65,13 +65,13 @@ pub trait Machine: Sized + Send + 'static {
     /// Undoes the commands that were applied since the machine's metadata was `row`. If `is_repeated` is set, the same
     /// commands are applied next, with the same results. Only a machine that stores user data needs to implement this.
     fn roll_back(&mut self, _row: &[u8], _is_repeated: bool) -> Result<(), EngineError> {
-        unreachable!("it has no users' rows")
+        unreachable!("only a state machine with user data is rolled back")
     }
 
     /// Removes the row of `key`, whose value is corrupt on every replica. The removal does not go through the log; see
     /// [`Group::discard_lost_value`].
     fn discard_corrupt_row(&mut self, _key: &[u8], _batch: &mut Batch) -> Result<(), EngineError> {
-        unreachable!("it has no long values")
+        unreachable!("only a state machine with a value log has corrupt values")
     }
 
     /// Returns the shard whose key range the encoded command would add to this machine, as a merge does. The group
@@ -194,13 +194,13 @@ pub enum Refused {
     #[error("the leader does not remove itself")]
     RemovesLeader,
     /// Another membership change is still pending.
-    #[error("another membership change is under way")]
+    #[error("another membership change is in progress")]
     ChangePending,
     /// The command is larger than `max-entry-bytes`.
     #[error("larger than max-entry-bytes")]
     TooLarge,
     /// Removing the voter would leave the group without a live quorum.
-    #[error("the group needs that voter for a live majority")]
+    #[error("removing the voter would leave the group without a live majority")]
     WouldLoseQuorum,
 }
 

@@ -71,13 +71,13 @@ impl Engine {
     pub fn sync(&self, must_sync: bool) -> Result<(), EngineError> {
         let _writing = lock(&self.0.wal_write_lock);
         self.check()?;
-        let unwritten = self.wal().idle_file().expect("only a failed commit keeps it").take_unwritten();
+        let unwritten = self.wal().idle_file().expect("the WAL is idle unless a commit has failed").take_unwritten();
         planted!(SkipSync, let must_sync = false);
         unwritten.write(must_sync).map_err(EngineError::disk).inspect_err(|error| self.record_fatal_error(error))?;
         if must_sync {
             self.set_durable(unwritten.last_batch);
         }
-        self.wal().idle_file().expect("no commit came between").recycle_buffer(unwritten);
+        self.wal().idle_file().expect("no commit can start while the WAL write lock is held").recycle_buffer(unwritten);
         Ok(())
     }
 

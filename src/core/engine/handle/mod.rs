@@ -187,7 +187,7 @@ impl Engine {
     /// Makes a newly opened engine hold `lock` until its files are closed. This is needed because a commit or flush on
     /// another thread may outlive the node that started it.
     pub fn with_lock(mut self, lock: SharedLock) -> Engine {
-        Arc::get_mut(&mut self.0).expect("it was opened just now").data_dir_lock = Some(lock);
+        Arc::get_mut(&mut self.0).expect("a newly opened engine has no clones").data_dir_lock = Some(lock);
         self
     }
 
@@ -208,7 +208,7 @@ impl Engine {
 
     fn set_durable(&self, batch: BatchNumber) {
         let before = self.0.durable_batch.swap(batch.0, Ordering::Release);
-        assert!(before <= batch.0, "batch {before} was durable, and now {batch:?} is the last");
+        assert!(before <= batch.0, "last durable batch regressed from {before} to {batch:?}");
     }
 
     /// Returns the size of a WAL segment in bytes.

@@ -139,7 +139,7 @@ mod tests {
                     }
                     prop_assert_eq!(changes.get(&key), tree.get(&key));
                 }
-                prop_assert!(changes.iter().eq(twin.iter()), "the places depend on the seed of the hash");
+                prop_assert!(changes.iter().eq(twin.iter()), "row indices must not depend on the hash seed");
             }
         }
 }

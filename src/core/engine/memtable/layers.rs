@@ -39,7 +39,7 @@ pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
         let rows = layer.entry(table).or_default();
         for (key, value) in changes {
             let (index, replaced) = rows.insert(key, value);
-            let (key, value) = rows.get_index(index).expect("inserted just now");
+            let (key, value) = rows.get_index(index).expect("the row was just inserted");
             eliminated_bytes += replaced.as_ref().map_or(0, |replaced| row_bytes(key, replaced));
             let cancels_out = value.is_none() && key.is_new;
             planted!(ForgetRemoval if replaced.is_some(), let cancels_out = value.is_none());

@@ -148,7 +148,7 @@ impl Memtable {
     /// Freezes all current layers for the next flush. `wal_position` is the WAL position of the last batch, and all
     /// batches must be synced.
     pub fn freeze(&mut self, wal_position: WalPosition) {
-        assert!(self.frozen.is_none(), "the last flush is not done");
+        assert!(self.frozen.is_none(), "cannot freeze the memtable before the previous flush has finished");
         self.frozen = Some(FrozenLayers { layer_count: self.layers.len(), wal_position, flush_progress: 0.0 });
         self.bytes = 0;
     }
@@ -187,7 +187,7 @@ impl Memtable {
     /// which are then dropped.
     pub fn install_flushed(&mut self, tables: Arc<FlushedTables>, has_frozen: bool) {
         if has_frozen {
-            let frozen = self.frozen.take().expect("a flush has ended");
+            let frozen = self.frozen.take().expect("the flushed layers were frozen");
             self.layers.drain(..frozen.layer_count);
         }
         self.tables = tables;

@@ -116,19 +116,19 @@ fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer
     let error = |reason: &str| EngineError::Disk(format!("{}: {reason}", path.display()));
     let mut bytes = vec![0; WAL_BYTES as usize];
     let read = disk.open(path).and_then(|file| file.read_at(0, &mut bytes));
-    read.map_err(|reason| error(&format!("it has the latest commits, and cannot be read: {reason}")))?;
+    read.map_err(|reason| error(&format!("cannot read the write-ahead log, which has the latest commits: {reason}")))?;
     let mut changes = Layer::new();
     let mut last = flushed;
     for record in record::valid_records(&bytes[HEADER_BYTES..], flushed.checksum)
         .iter()
         .filter(|record| record.number > held.number.0)
     {
-        let batch = record.decode(&changes).ok_or_else(|| error("this build cannot decode a record"))?;
+        let batch = record.decode(&changes).ok_or_else(|| error("this build cannot decode a write-ahead log record"))?;
         layers::add(&mut changes, batch);
         last = WalPosition { number: BatchNumber(record.number), checksum: record.checksum };
     }
     if decode_header(&bytes).is_none_or(|durable| last.number.0 < durable) {
-        return Err(EngineError::corruption(format!("{}: it lacks batches that were synced", path.display())));
+        return Err(EngineError::corruption(format!("{}: the write-ahead log lacks batches that were synced", path.display())));
     }
     Ok((changes, last))
 }
@@ -144,7 +144,7 @@ fn open_database(file: Box<dyn File>, path: &Path) -> Result<(Database, u64), En
     };
     open().map_err(|cause: EngineError| match cause {
         corrupt @ EngineError::CorruptFile(ReadFault::WrongBytes, _) => {
-            let causes = format!("it is no data file of this or an older build, or {CORRUPTION_SUFFIX}");
+            let causes = format!("it is not a data file of this or an older build, or {CORRUPTION_SUFFIX}");
             corrupt.map_message(|cause| format!("{} cannot be opened: {causes}: {cause}", path.display()))
         }
         other => other.map_message(|cause| format!("{} cannot be opened: {cause}", path.display())),

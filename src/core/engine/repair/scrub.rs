@@ -74,7 +74,7 @@ impl ScrubRepairs {
         if let Some(error) = fault {
             probe!(Engine, "a scrub finds a wrong block, and has the file rewritten");
             let path = path.display();
-            log::warn!(%path, %error, "a block is wrong: the file is rewritten");
+            log::warn!(%path, %error, "scrub found a corrupt block; the file will be rewritten");
             self.request(ScrubRepair::Rewrite);
             return None;
         }

@@ -20,7 +20,7 @@ impl Tree {
         let read = self.database.begin_read().map_err(EngineError::disk)?;
         let sizes = self.extents.sizes();
         let (saved, _) = Extents::open(&read, 0).map_err(EngineError::disk)?;
-        assert_eq!(saved.sizes(), sizes, "the file has other extents");
+        assert_eq!(saved.sizes(), sizes, "the stored extents differ from those in memory");
 
         let mut recounted: BTreeMap<_, _> = sizes.iter().map(|(offset, (bytes, _))| (*offset, (*bytes, 0))).collect();
         for table in Table::ALL.iter().filter(|table| table.has_long_values()) {
@@ -34,8 +34,8 @@ impl Tree {
         }
         assert_eq!(recounted, sizes, "the live bytes of the extents are miscounted");
 
-        let saved = runs::open(&read, usize::MAX).map_err(EngineError::disk)?.expect("there is no limit");
-        assert!(saved.rows().eq(self.tables.deferred.rows()), "a start would find other deferred rows");
+        let saved = runs::open(&read, usize::MAX).map_err(EngineError::disk)?.expect("loading runs without a memory limit succeeds");
+        assert!(saved.rows().eq(self.tables.deferred.rows()), "the stored deferred rows differ from those in memory");
         for value in saved.rows().filter_map(|row| row.value) {
             if let StoredValue::Pointer(pointer) = StoredValue::parse(value)? {
                 assert!(self.extents.containing(pointer.offset).is_some(), "a deferred row points into a free extent");

@@ -306,7 +306,7 @@ impl Backend {
         if blocks < before && blocks > 1 {
             // Zero the checksums of the truncated blocks. If the file grows again, those blocks come back as zeros, but
             // the page that holds their checksums may have survived.
-            let truncated = contiguous_ranges(blocks..before).next().expect("some go");
+            let truncated = contiguous_ranges(blocks..before).next().expect("at least one block is truncated");
             self.file.write_at(block_offsets(truncated.start).checksum as u64, &vec![0; truncated.len() * CHECKSUM_BYTES])?;
         }
         self.file.set_len(file_length(blocks) as u64)?;
@@ -346,7 +346,7 @@ impl StorageBackend for Backend {
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
-        assert!(len.is_multiple_of(BLOCK_BYTES as u64), "redb's files are made of pages");
+        assert!(len.is_multiple_of(BLOCK_BYTES as u64), "the file length must be a multiple of the block size");
         self.record_error(self.resize(len as usize / BLOCK_BYTES))
     }
 
@@ -449,8 +449,8 @@ mod tests {
         for on_miss in [OnMiss::Unwind, OnMiss::ReadAhead] {
             let backend = backend(2);
             let mut header = [0; 320];
-            assert!(on_miss.run(|| backend.write(0, &[7; 320]).unwrap()).is_some(), "the write has unwound");
-            assert!(on_miss.run(|| backend.read(0, &mut header)).is_none(), "the block is cold");
+            assert!(on_miss.run(|| backend.write(0, &[7; 320]).unwrap()).is_some(), "the write must not unwind");
+            assert!(on_miss.run(|| backend.read(0, &mut header)).is_none(), "reading an uncached block must unwind");
             backend.read(0, &mut header).unwrap();
             assert_eq!(header, [7; 320]);
         }

@@ -243,7 +243,7 @@ impl DeferredRows {
     }
 
     fn row_at(&self, slot: Slot) -> DeferredRow<'_> {
-        DeferredRow::decode(&mut &self.run_of(slot).bytes[slot.offset as usize..]).expect("it was written so")
+        DeferredRow::decode(&mut &self.run_of(slot).bytes[slot.offset as usize..]).expect("a slot points to a complete row")
     }
 
     /// Returns the range of slots, between two fence keys, in which `key` would be found.

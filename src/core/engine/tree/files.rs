@@ -91,7 +91,7 @@ pub fn rename_temp(disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
 }
 
 pub fn parent_dir(path: &Path) -> &Path {
-    path.parent().expect("an engine lives in a folder")
+    path.parent().expect("a data file has a parent directory")
 }
 
 /// Returns the temporary path at which a replacement for the file at `path` is written.

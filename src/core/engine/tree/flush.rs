@@ -351,7 +351,7 @@ impl Flush {
 
     /// Writes about `bytes` of rows to redb in one transaction. Returns whether they were the last rows.
     fn write_tree(&mut self, tree: &mut Tree, mut bytes: usize) -> Result<bool, EngineError> {
-        let FlushPhase::WriteTree(run, spans, remaining) = &self.phase else { unreachable!("the steps before are done") };
+        let FlushPhase::WriteTree(run, spans, remaining) = &self.phase else { unreachable!("the flush is in its last phase") };
         let fits = |row: &&Row| {
             let fits = bytes > 0;
             bytes = bytes.saturating_sub(row_cost(row));

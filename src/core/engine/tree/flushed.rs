@@ -176,7 +176,7 @@ impl FlushedTables {
     }
 
     pub fn expect_value_log(&self) -> &ValueLog {
-        self.value_log.as_ref().expect("only format 12 has pointers")
+        self.value_log.as_ref().expect("a file with value pointers has a value log")
     }
 
     /// Returns the user row of `key` that has this [hash](crate::engine::row_hash). Checks both the deferred row and
@@ -243,7 +243,7 @@ fn open_btree_tables(
     definition: fn(Table) -> Definition,
 ) -> Result<Vec<Arc<TreeTable>>, EngineError> {
     let open = |table: &Table| {
-        let missing_table_error = || EngineError::Disk(format!("the file lacks the table {}", definition(*table)));
+        let missing_table_error = || EngineError::Disk(format!("the data file lacks the table {}", definition(*table)));
         TreeTable::open(transaction, definition(*table), *table)?.ok_or_else(missing_table_error)
     };
     Table::ALL.iter().map(open).collect()

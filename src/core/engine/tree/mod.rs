@@ -134,14 +134,14 @@ impl Tree {
         let path = value_log::value_log_path(path);
         let error = |reason: &str| EngineError::Disk(format!("{}: {reason}", path.display()));
         let file = disk.open(&path).map_err(|found| match found.kind() {
-            std::io::ErrorKind::NotFound => error("it is missing, and the long values with it"),
+            std::io::ErrorKind::NotFound => error("the value log is missing, so the long values are lost"),
             _ => EngineError::disk(found),
         })?;
         let length = file.len().map_err(EngineError::disk)?;
         let read = self.database.begin_read().map_err(EngineError::disk)?;
         let (extents, gaps) = Extents::open(&read, length).map_err(EngineError::disk)?;
         if length < extents.end() {
-            return Err(EngineError::corruption(format!("{}: it ends before its last value", path.display())));
+            return Err(EngineError::corruption(format!("{}: the value log is truncated: it ends before its last value", path.display())));
         }
         let last_run = runs::last_flush(&read).map_err(EngineError::disk)?;
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
@@ -168,7 +168,7 @@ impl Tree {
     fn merge_all_runs(&mut self) -> Result<(), EngineError> {
         probe!(Engine, "a start moves the deferred rows into the tree, since it has less memory");
         log::info!(
-            "limits.memory-max is lower than before: the rows that waited in memory are written to the data file"
+            "limits.memory-max is lower than before: writing the deferred rows from memory to the data file"
         );
         let begin_read = |database: &Database| database.begin_read().map_err(EngineError::disk);
         let mut merge = RunMerger::new(&begin_read(&self.database)?).map_err(EngineError::disk)?;
@@ -203,7 +203,7 @@ impl Tree {
 
     /// Reopens the flushed tables so that they reflect redb's last commit. The deferred rows stay the same.
     fn reopen_tables(&mut self) -> Result<(), EngineError> {
-        assert!(!self.is_flushing(), "a state would show half of a flush");
+        assert!(!self.is_flushing(), "cannot reopen the tables during a flush");
         let tables = FlushedTables::open(&self.database, self.tables.deferred.clone(), self.tables.value_log.clone())?;
         self.install_version(tables, Vec::new());
         Ok(())
@@ -299,7 +299,7 @@ impl Tree {
     /// Starts a flush of `layers`, which must be ordered oldest first. `position` is the WAL position of their last batch.
     /// At most `tree_rows_max` rows are written to the B-tree.
     pub fn begin_flush(&mut self, layers: &[Arc<Layer>], position: WalPosition, tree_rows_max: usize) {
-        assert!(!self.is_flushing(), "two flushes are under way");
+        assert!(!self.is_flushing(), "a flush is already in progress");
         let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(position));
         flush.tree_rows_max = tree_rows_max;
         flush.select_garbage(self);
@@ -323,7 +323,7 @@ impl Tree {
     }
 
     fn flush_without_batches(&mut self) -> Flush {
-        assert!(!self.is_flushing(), "two flushes are under way");
+        assert!(!self.is_flushing(), "a flush is already in progress");
         let mut flush = Flush::begin(self, [], None);
         flush.slice_rows_min = self.sizes.segment_rows;
         flush
@@ -447,8 +447,8 @@ impl Tree {
     /// Copies the next portion of the file, which occupies `bytes` on disk. Returns true if the copy is complete and
     /// has replaced the file.
     pub fn rewrite_step(&mut self, disk: &dyn Disk, path: &Path, bytes: u64) -> Result<bool, EngineError> {
-        assert!(!self.is_flushing(), "a copy would get half of a flush");
-        let mut rewrite = self.rewrite.take().expect("a rewrite has begun");
+        assert!(!self.is_flushing(), "cannot copy rows for a rewrite during a flush");
+        let mut rewrite = self.rewrite.take().expect("a rewrite is in progress");
         if rewrite.copy_step(&self.tables, (self.sizes.segment_bytes / REWRITE_STEPS_PER_SEGMENT).max(1))? {
             self.rewrite = Some(rewrite);
             return Ok(false);

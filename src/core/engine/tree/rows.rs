@@ -118,7 +118,7 @@ fn insert_into_gap(tree_table: &mut WritableTable, rows: &[Row], on_written: OnR
     let count = Some(rows.iter().take_while(fits).count()).filter(|count| *count >= BULK_ROWS_MIN.get()).unwrap_or(0);
     probe!(Engine, count > 0, "a flush fills new leaves with neighbouring rows");
     for (nth, (_, key, new)) in rows[..count].iter().enumerate() {
-        let new = new.as_deref().expect("only such rows were counted");
+        let new = new.as_deref().expect("only insertions were counted");
         gap.insert_before(&key[..], new).map_err(|error| EngineError::Disk(error.to_string()))?;
         on_written(nth, None)?;
     }

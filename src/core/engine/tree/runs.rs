@@ -78,7 +78,7 @@ pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Optio
 }
 
 fn truncated_run_error() -> redb::Error {
-    redb::Error::Corrupted("a run ends inside a row".into())
+    redb::Error::Corrupted("a sorted run is truncated in the middle of a row".into())
 }
 
 /// Returns the rows of `runs` that are still deferred: those not overwritten by a later run, and not moved into the

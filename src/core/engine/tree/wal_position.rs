@@ -31,7 +31,7 @@ pub fn read_wal_position(transaction: &ReadTransaction) -> Result<WalPosition, E
     let row =
         transaction.open_table(WAL_POSITION).map_err(EngineError::disk)?.get_owned(()).map_err(EngineError::disk)?;
     let (number, checksum) =
-        row.ok_or_else(|| EngineError::CorruptRow("the file lacks the number of its last batch".into()))?.value();
+        row.ok_or_else(|| EngineError::CorruptRow("the data file lacks the WAL position of its last batch".into()))?.value();
     Ok(WalPosition { number: BatchNumber(number), checksum })
 }
 

@@ -134,7 +134,7 @@ impl Extents {
     /// -1 if it was removed.
     pub fn update_live_bytes(&mut self, key: &[u8], row: &[u8], sign: i64) -> Result<(), EngineError> {
         let StoredValue::Pointer(pointer) = StoredValue::parse(row)? else { return Ok(()) };
-        let unknown = || EngineError::Disk(format!("the long value at byte {} is not counted", pointer.offset));
+        let unknown = || EngineError::Disk(format!("no extent accounts for the value at byte {} of the value log", pointer.offset));
         let (offset, extent) = self.used.range_mut(..pointer.offset).next_back().ok_or_else(unknown)?;
         let live = extent.live_bytes.checked_add_signed(sign * pointer.record_bytes(key) as i64);
         extent.live_bytes = live.filter(|_| pointer.offset <= offset + extent.bytes).ok_or_else(unknown)?;
@@ -193,7 +193,7 @@ impl Extents {
     /// Returns the space of the freed extent at `offset` to the file system.
     pub fn release(&mut self, offset: u64, values: &ValueLog) -> std::io::Result<()> {
         probe!(DiskSpace, "the space of long values returns to the disk");
-        let bytes = self.free.remove(&offset).expect("it is free");
+        let bytes = self.free.remove(&offset).expect("the extent was freed");
         let last_free = self.free.last_key_value().map_or(0, |(offset, bytes)| offset + bytes);
         values.release(offset..offset + round_up_to_blocks(bytes), self.end().max(last_free))
     }

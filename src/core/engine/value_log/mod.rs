@@ -116,7 +116,7 @@ impl StoredValue<'_> {
             Some([ESCAPED_VALUE_BYTE, value @ ..]) => Ok(StoredValue::Value(value)),
             Some(pointer) => postcard::from_bytes(pointer)
                 .map(StoredValue::Pointer)
-                .map_err(|error| EngineError::CorruptRow(format!("the place of a value: {error}"))),
+                .map_err(|error| EngineError::CorruptRow(format!("invalid value log pointer: {error}"))),
         }
     }
 }

@@ -168,7 +168,7 @@ impl WalFile {
     ) -> Result<(WalFile, Vec<RecoveredSegment>, bool), EngineError> {
         let error = |what: &str| EngineError::Disk(format!("{}: {what}", path.display()));
         let file = disk.open(path).map_err(|found| match found.kind() {
-            io::ErrorKind::NotFound => error("it is missing, and the latest commits with it"),
+            io::ErrorKind::NotFound => error("the write-ahead log is missing, so the latest commits are lost"),
             _ => EngineError::disk(found),
         })?;
         file.advise_random_access();
@@ -201,7 +201,7 @@ impl WalFile {
             let mut synced = 0;
             (wal.segment, wal.offset) = (segment, 0);
             for record in records {
-                let batch = record.decode(&rows).ok_or_else(|| error("this build cannot decode a record"))?;
+                let batch = record.decode(&rows).ok_or_else(|| error("this build cannot decode a write-ahead log record"))?;
                 if is_start_marker(&batch) {
                     rows = layers::clear_new_flags(rows);
                 }
@@ -269,7 +269,7 @@ impl WalFile {
         let before = self.unwritten.len();
         let checksum = record::encode(self.last_position.checksum, number.0, changes, references, &mut self.unwritten);
         self.offset += self.unwritten.len() - before;
-        assert!(self.has_space(0), "a record beyond the end of its segment");
+        assert!(self.has_space(0), "WAL record extends past the end of its segment");
         self.last_position = WalPosition { number, checksum };
         self.is_synced = false;
     }
@@ -324,7 +324,7 @@ impl WalFile {
     /// Resets the WAL after a checkpoint. All batches up to `checkpoint`, and that position itself, must be durable in
     /// redb.
     pub fn reset(&mut self, checkpoint: WalPosition) -> io::Result<()> {
-        assert_eq!(checkpoint, self.checkpoint_position(), "nothing came between");
+        assert_eq!(checkpoint, self.checkpoint_position(), "a batch was appended during the checkpoint");
         (self.segment, self.offset, self.last_position) = (0, 0, checkpoint);
         self.unwritten.clear();
         self.file.write_at(0, &encode_header(checkpoint.number.0))
@@ -332,7 +332,7 @@ impl WalFile {
 }
 
 fn missing_batches_error(path: &Path) -> EngineError {
-    EngineError::corruption(format!("{}: it lacks batches that were synced", path.display()))
+    EngineError::corruption(format!("{}: the write-ahead log lacks batches that were synced", path.display()))
 }
 
 /// Finds the segment that starts with the batch after `last`, and returns its index and its valid records.

@@ -40,7 +40,7 @@ impl WalState {
 
     /// Takes the WAL file back after a commit. Pass `None` if the commit failed.
     pub fn end_commit(&mut self, wal: Option<WalFile>) {
-        assert!(matches!(self, WalState::Committing), "a commit ends that has not begun");
+        assert!(matches!(self, WalState::Committing), "end_commit called without begin_commit");
         *self = wal.map_or(WalState::Failed, WalState::Idle);
     }
 }

@@ -227,7 +227,7 @@ mod tests {
             let records = valid_records(&bytes, 7);
             assert_eq!((records.len(), records[0].number, records[0].checksum), (1, 9, sum));
             assert_eq!(records[0].decode(&BatchChanges::new()).unwrap(), changes);
-            assert!(valid_records(&bytes, 8).is_empty(), "a record of another segment");
+            assert!(valid_records(&bytes, 8).is_empty(), "a record must be invalid with a different checksum seed");
         }
     }
 }

@@ -46,7 +46,7 @@ impl<M: Machine> Group<M> {
                 batch.roll_back(savepoint);
                 out.outcomes.truncate(outcomes);
                 out.trace_events.truncate(trace_event_count);
-                self.machine.as_mut().expect("only a machine applies").roll_back(&self.apply_state.machine, is_cold)?;
+                self.machine.as_mut().expect("only an initialised replica applies entries").roll_back(&self.apply_state.machine, is_cold)?;
             } else {
                 stall = None;
                 self.apply_queue.record_applied();
@@ -78,7 +78,7 @@ impl<M: Machine> Group<M> {
         batch: &mut Batch,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
-        let machine = self.machine.as_mut().expect("only a machine applies");
+        let machine = self.machine.as_mut().expect("only an initialised replica applies entries");
         let is_change = entry.get_entry_type() != EntryType::EntryNormal;
         let commands: Vec<&[u8]> = match if is_change { &entry.context } else { &entry.data } {
             empty if empty.is_empty() => Vec::new(),

@@ -19,10 +19,10 @@ impl<M: Machine> Group<M> {
         let committed = raft.raft_log.committed;
         let last = raft.raft_log.last_index();
         let applied = row.applied;
-        assert!(applied <= committed && committed <= last, "{shard}: applied {applied} of {committed} of {last}");
-        assert_eq!(raft.raft_log.applied, applied, "{shard}: raft-rs applied another number of entries");
+        assert!(applied <= committed && committed <= last, "{shard}: indexes out of order: applied {applied}, committed {committed}, last {last}");
+        assert_eq!(raft.raft_log.applied, applied, "{shard}: applied index differs from that of raft-rs");
         let truncated = raft::Storage::term(log, row.truncated).ok();
-        assert_eq!((log.truncated(), truncated), (row.truncated, Some(row.truncated_term)), "{shard}: truncated");
+        assert_eq!((log.truncated(), truncated), (row.truncated, Some(row.truncated_term)), "{shard}: truncated index or term differs between the log and the apply state");
         assert!(log.term_and_vote().0 <= raft.term, "{shard}: the term on disk is later than {}", raft.term);
     }
 
@@ -32,9 +32,9 @@ impl<M: Machine> Group<M> {
         let shard = self.shard;
         let row = &self.apply_state;
         let has = |id: &u64, role| machine.peer(ReplicaId(*id)).is_some_and(|peer| peer.role == role);
-        assert!(row.voters.iter().all(|id| has(id, PeerRole::Voter)), "{shard}: voters {:?}", row.voters);
-        assert!(row.learners.iter().all(|id| has(id, PeerRole::Learner)), "{shard}: learners {:?}", row.learners);
-        assert!(!self.is_leader() || row.voters.contains(&row.replica.0), "{shard}: the leader has no vote");
+        assert!(row.voters.iter().all(|id| has(id, PeerRole::Voter)), "{shard}: the descriptor does not match the voters {:?}", row.voters);
+        assert!(row.learners.iter().all(|id| has(id, PeerRole::Learner)), "{shard}: the descriptor does not match the learners {:?}", row.learners);
+        assert!(!self.is_leader() || row.voters.contains(&row.replica.0), "{shard}: the leader is not a voter");
     }
 
     /// Asserts that proposals are pending only on a leader and only for unapplied entries, and that reads are pending
@@ -44,18 +44,18 @@ impl<M: Machine> Group<M> {
         let committed = self.raft.raft_log.committed;
         let proposals = self.proposals.len();
         let state = self.raft.state;
-        assert!(self.is_leader() || proposals == 0, "{shard}: {proposals} proposals wait on a follower");
+        assert!(self.is_leader() || proposals == 0, "{shard}: {proposals} proposals are pending on a follower");
         let may_read = matches!(state, StateRole::Leader | StateRole::Follower);
-        assert!(may_read || self.reads.len() == 0, "{shard}: reads wait on a {state:?}");
+        assert!(may_read || self.reads.len() == 0, "{shard}: reads are pending on a {state:?}");
         let next = self.proposals.first_pending_index();
         assert!(
             next.is_none_or(|next| next > self.apply_state.applied),
-            "{shard}: the proposal at {next:?} gets no answer"
+            "{shard}: the proposal at {next:?} is still pending after its index was applied"
         );
         let needs_ticks = || proposals > 0 || self.reads.need_ticks(committed);
         assert!(
             !self.is_quiesced() || !needs_ticks(),
-            "{shard}: {} requests wait in a quiet group",
+            "{shard}: {} requests are pending in a quiesced group",
             self.pending_count()
         );
     }

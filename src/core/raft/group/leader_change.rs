@@ -60,7 +60,7 @@ impl LeaderChange {
     }
 
     pub fn count_shutdown_transfer(&mut self) {
-        *self.shutdown_transfers.as_mut().expect("the node stops") += 1;
+        *self.shutdown_transfers.as_mut().expect("shutdown has begun") += 1;
     }
 
     pub fn is_stopping(&self) -> bool {

@@ -312,7 +312,7 @@ impl<M: Machine> Group<M> {
         view: &View,
     ) -> Result<Group<M>, EngineError> {
         let apply_state = ApplyState::read(view, shard)?
-            .ok_or_else(|| EngineError::CorruptRow(format!("{shard}: its row is missing")))?;
+            .ok_or_else(|| EngineError::CorruptRow(format!("{shard}: the apply state is missing")))?;
         let machine = if apply_state.is_initialised() { Some(M::open(&apply_state.machine, view)?) } else { None };
         planted!(ApplyTwice if apply_state.applied > apply_state.truncated, let apply_state = ApplyState { applied: apply_state.applied - 1, ..apply_state });
         let log = Log::open(shard, &apply_state, view)?;
@@ -461,7 +461,7 @@ impl<M: Machine> Group<M> {
             let mut ids: smallvec::SmallVec<u64, 8> = raft.prs().iter().map(|(id, _)| *id).collect();
             ids.sort_unstable();
             for id in ids {
-                let progress = raft.prs().get(id).expect("listed just now");
+                let progress = raft.prs().get(id).expect("the id comes from the progress tracker");
                 let silent = self.silent_ticks(id);
                 let is_silent = self.is_silent(id);
                 let has_retained_entries = progress.matched >= kept_from && progress.state != raft::ProgressState::Snapshot;

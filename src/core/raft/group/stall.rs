@@ -68,7 +68,7 @@ impl<M: Machine> Group<M> {
     #[inline]
     pub(super) fn discard_row(&mut self, stall: Option<&CorruptValueStall>, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(key) = stall.and_then(CorruptValueStall::key_to_discard) else { return Ok(()) };
-        self.machine.as_mut().expect("only a machine applies").discard_corrupt_row(key, batch)
+        self.machine.as_mut().expect("only an initialised replica applies entries").discard_corrupt_row(key, batch)
     }
 
     /// Sends a single snapshot request to the leader.

@@ -76,7 +76,7 @@ impl Node {
         let term = self.term;
         let vote = self.vote;
         self.raw.raft.become_follower(term, INVALID_ID);
-        assert_eq!((self.term, self.vote), (term, vote), "a replica votes once in a term");
+        assert_eq!((self.term, self.vote), (term, vote), "stepping down must preserve the term and vote");
     }
 
     /// Jumps to a much later term for the first campaign of a replica that has not heard from a leader since its node
@@ -193,7 +193,7 @@ impl Node {
     /// when a new entry is acknowledged, but the probe has served its purpose: the logs match at `index`.
     pub fn end_probe(&mut self, id: u64, index: u64) {
         assert!(self.is_leader() && self.is_probing_at_matched_index(id, index));
-        self.raw.raft.mut_prs().get_mut(id).expect("it was just checked").become_replicate();
+        self.raw.raft.mut_prs().get_mut(id).expect("the follower has a progress entry").become_replicate();
         self.raw.raft.send_append(id);
     }
 
