@@ -2,8 +2,8 @@
 //! faults from the upper ones, so the simulator also fails or delays calls between the components of a node. Each such
 //! injection point is called a *site*.
 //!
-//! A site may only inject what its caller must handle anyway: a rejection before the call, an error after the call that
-//! reports an unknown outcome, or a delay, which any task can suffer.
+//! A site may only inject faults that its caller must handle anyway: a rejection before the call, an error after the
+//! call that reports an unknown outcome, or a delay, which can happen to any task.
 //!
 //! A site is identified by its name and its [`Area`]. Injectors are thread-local, since the simulator runs each seed on
 //! its own thread.
@@ -129,6 +129,7 @@ pub fn is_enabled() -> bool {
     IS_ENABLED.load(Relaxed)
 }
 
+/// Asks this thread's injectors whether `site` fires now. If so, returns the delay to inject.
 #[doc(hidden)]
 pub fn strike(site: &Site) -> Option<Pause> {
     INJECTORS.with_borrow(|injectors| injectors.iter().find_map(|injector| injector.upgrade()?.try_inject(site)))

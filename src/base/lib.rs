@@ -18,8 +18,8 @@
 //!    [`wire::DataRequest`]. The epoch is the version of the shard's range and membership, so B can detect that the
 //!    route is stale.
 //! 3. **Wrap it.** The [`wire::Body`] carries a [`types::CallId`], which the response repeats. The [`wire::Envelope`]
-//!    identifies the sender, and specifies the receiver's [`types::Incarnation`], which changes with each start of a
-//!    node. A request that is delayed across a restart of B is therefore never proposed.
+//!    identifies the sender, and specifies the receiver's [`types::Incarnation`], a number that changes with each start
+//!    of a node. A request that is delayed across a restart of B is therefore never proposed.
 //! 4. **Encode it.** The encoding is the byte [`wire::VERSION`] followed by postcard, which identifies fields and
 //!    variants by position. The previous release must be able to decode it, so enums grow only at their end, and
 //!    structs only by [`tagged`](mod@tagged) fields. [`wire::encoding`] selects the shortest format that can express

@@ -74,8 +74,8 @@ pub struct Probe {
     pub line: u32,
 }
 
-/// A subsystem that groups probes and fault injection sites. A simulator scenario lists the areas at whose probes it
-/// aims its faults.
+/// A subsystem that groups probes and fault injection sites. A simulator scenario lists areas, and injects its faults
+/// when a probe in one of them is hit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Area {
     /// Fencing, which decides which nodes and data directories a cluster accepts.
@@ -84,7 +84,7 @@ pub enum Area {
     Backups,
     /// The Rust client.
     Client,
-    /// A store's driver iterations, commits and disk syncs.
+    /// A store's ready cycles, commits and disk syncs.
     Commits,
     /// Consistent snapshots across several shards.
     ConsistentSnapshots,
@@ -116,7 +116,7 @@ pub enum Area {
     Reads,
     /// Recovery from the loss of a quorum.
     Recovery,
-    /// Quarantining corrupt data files, and refilling the node afterwards.
+    /// Quarantining corrupt data files, and replicating the data back onto the emptied node.
     Refills,
     /// Client sessions, and the deduplication of retried writes.
     Retries,
@@ -134,7 +134,7 @@ pub enum Area {
     Upgrades,
     /// Users and their permissions.
     Users,
-    /// Watches of plain keys.
+    /// Watches of ordinary keys, as opposed to those of the etcd layer.
     Watches,
     /// Applying writes to a shard's state machine.
     Writes,
@@ -234,6 +234,7 @@ pub fn is_listening() -> bool {
     IS_LISTENING.get()
 }
 
+/// Counts a hit of the probe named `situation`, and notifies the listener.
 #[cold]
 #[doc(hidden)]
 pub fn reach(situation: &'static str) {

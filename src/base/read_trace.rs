@@ -35,7 +35,8 @@ pub struct KeyState {
 pub enum ReadTrace {
     /// A read of the range found exactly these rows.
     Read(ReadPosition, KeyRange, Vec<(Bytes, KeyState)>),
-    /// A leader's scan for TTLs and locks found one at this key. A [`ReadTrace::TtlScanStep`] follows.
+    /// While scanning its shard after an election, a leader found a TTL or a lock at this key. A
+    /// [`ReadTrace::TtlScanStep`] follows.
     TtlOrLockFound(Bytes),
     /// A leader finished one step of its scan for TTLs and locks. The step covered a prefix of `remaining`, or all of
     /// it.
@@ -49,7 +50,8 @@ pub enum ReadTrace {
         /// Whether the leader considers the scan complete, with all TTLs and locks found.
         is_done: bool,
     },
-    /// The store drops its orphaned rows in this range, because the keys are served elsewhere.
+    /// The store deletes the rows that it has kept from a former replica in this range, because a shard serves these
+    /// keys elsewhere.
     OrphanDropped(KeyRange),
 }
 

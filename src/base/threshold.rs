@@ -1,6 +1,6 @@
-//! Thresholds are sizes and counts at which the code takes a different path, such as the rows processed in one turn or
-//! the bytes in one page. A simulated cluster is far too small to reach the production values, so some seeds override
-//! them with tiny ones.
+//! Thresholds are sizes and counts at which the code takes a different path, such as the rows processed in one ready
+//! cycle or the bytes in one page. A simulated cluster is far too small to reach the production values, so some seeds
+//! override them with tiny ones.
 //!
 //! A production server always uses the default values. A limit that is visible to users must be a setting or a plain
 //! constant, not a threshold.

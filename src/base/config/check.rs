@@ -5,7 +5,8 @@ use super::keys::{ClusterSettings, Config};
 use super::units::{MB, bare_address, format_size, is_wildcard, split_address};
 use crate::text::lookalike_hint;
 
-/// The bytes that a frame reserves in addition to an entry or snapshot chunk, for epochs, headers and other messages.
+/// The bytes of a network frame that are reserved for epochs, headers and other messages. The rest is available for a
+/// raft entry or a snapshot chunk.
 const FRAME_OVERHEAD_BYTES: u64 = MB;
 
 /// A validation failure: the key, its value as TOML, and a description of the valid values.
@@ -69,7 +70,8 @@ impl Config {
             let why = format!("{host:?} is not among the peers, so this node is a store only; did you mean {peer:?}?");
             warnings.push(Warning::ambiguous(file_name, "host", why));
         }
-        // With `peers`, a Prophet member does use these URLs, to ask the other members whether a cluster exists.
+        // Do not warn if `peers` is set: a Prophet member then uses the URLs in `external-etcd` to ask the other
+        // members whether a cluster already exists.
         if self.prophet.prophet_node && !self.prophet.external_etcd.is_empty() && self.peers.is_empty() {
             warnings.push(ignored("prophet.external-etcd", "prophet.prophet-node is true"));
         }
@@ -180,7 +182,8 @@ fn check_hosts(config: &Config) -> Result<(), InvalidSetting> {
         let valid = format!("{is_listed}, since peers {} this host", if is_listed { "names" } else { "does not name" });
         return Err(("prophet.prophet-node", (!is_listed).to_string(), valid));
     }
-    // The URL lists must cover all other peers, since a peer that is never contacted could already have a cluster.
+    // `external-etcd` and `join` must list all other peers. A peer that this node never contacts could already have a
+    // cluster, and this node would bootstrap a second one.
     let others = config.peers.len() - usize::from(is_listed);
     let lists = [
         ("prophet.external-etcd", &config.prophet.external_etcd),
@@ -245,8 +248,8 @@ fn check_chunks(config: &Config, payload_max: u64) -> Result<(), InvalidSetting>
     Err(("snapshot.snap-chunk-size", quoted(&format_size(chunk)), valid))
 }
 
-/// Checks that no initial split key exceeds the maximum key length. A client must be able to write the first key of a
-/// shard, or else the preceding shard could not be filled.
+/// Checks that no initial split key exceeds the maximum key length. A split key becomes the first key of a shard, so it
+/// must be a key that clients can write.
 fn check_split_keys(config: &Config) -> Result<(), InvalidSetting> {
     let limit = config.limits.key_bytes_max;
     let keys = &config.prophet.initial_split_keys;

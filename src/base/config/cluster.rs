@@ -11,12 +11,13 @@ use super::{
     units::TB,
 };
 
-/// The lower bound on the heartbeat interval when a short [down-time](ClusterSettings::down_time) reduces it. With a
-/// shorter interval, a store would do little but send heartbeats.
+/// The shortest heartbeat interval. A short [down-time](ClusterSettings::down_time), after which an unreachable replica
+/// is replaced, reduces the interval, but below this bound a store would do little but send heartbeats.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 
-/// The minimum number of heartbeats within the [down-time](ClusterSettings::down_time), after which a silent replica is
-/// replaced, so that one lost message is not mistaken for a failure.
+/// The minimum number of heartbeats that are sent within the [down-time](ClusterSettings::down_time), which is how long
+/// a replica may be unreachable before it is replaced. With several heartbeats, one lost message is not mistaken for a
+/// failure.
 pub const HEARTBEATS_IN_DOWN_TIME: u32 = 5;
 
 /// The maximum length of a key or value in [`ClusterSettings::set`]. Every heartbeat response carries all settings, so
@@ -72,8 +73,8 @@ impl Field<'_> {
         }
     }
 
-    /// Assigns `setting` to the field. Panics if the key's kind does not match the field's type. No input can cause
-    /// that, and a test sets every key.
+    /// Assigns `setting` to the field. Panics if the key's kind does not match the field's type. User input cannot
+    /// cause a mismatch, and a unit test covers every key.
     fn set(self, setting: Setting) {
         match (self, setting) {
             (Field::Count(count), Setting::Number(number)) => {
@@ -171,7 +172,8 @@ impl ClusterSettings {
         kind.ambiguity(text).map_or(Ok(written), |why| Err(format!("{key} = {text}: {why}")))
     }
 
-    /// Returns a store's effective heartbeat interval: the `configured` one, reduced if the down-time is short.
+    /// Returns a store's effective heartbeat interval. This is the `configured` one, shortened if necessary so that
+    /// several heartbeats are sent before an unreachable replica is replaced.
     pub fn heartbeat_interval(&self, configured: Duration) -> Duration {
         configured.min((self.down_time() / HEARTBEATS_IN_DOWN_TIME).max(HEARTBEAT_MIN))
     }

@@ -78,7 +78,8 @@ pub(super) fn field<T: FromSetting + Default>(values: Values, path: &str) -> T {
 
 /// A field type that can be converted from the parsed value of a key.
 pub(super) trait FromSetting {
-    /// Converts a parsed value. Panics if the key's kind does not match the type, which no file can cause.
+    /// Converts a parsed value. Panics if the key's kind does not match the type, which is a bug in the key's
+    /// declaration and cannot be caused by a configuration file.
     fn from_setting(setting: Setting) -> Self;
 }
 

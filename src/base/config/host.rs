@@ -36,8 +36,8 @@ pub(super) const ALL_INTERFACES: &str = "[::]";
 pub(super) struct StartContext {
     /// Whether the node starts without a configuration file.
     pub lacks_file: bool,
-    /// Whether the configuration file sets some key and caused no warning. An empty file or a misspelled role must not
-    /// bootstrap a cluster.
+    /// Whether the configuration file sets at least one key and caused no warning. Only then does a file without a role
+    /// default to a single-node cluster: an empty file or a misspelled role must not bootstrap a cluster.
     pub has_clean_file: bool,
     /// Whether the node runs in MatrixKV's container image.
     pub is_in_image: bool,
@@ -53,8 +53,8 @@ pub(super) fn has_role(settings: &Settings) -> bool {
     settings.is_set("prophet.prophet-node") || settings.is_set("prophet.external-etcd")
 }
 
-/// Returns whether a key is set that only makes sense in a cluster of several nodes. Such a node must not bootstrap a
-/// cluster unless its role says so.
+/// Returns whether a key is set that only makes sense in a cluster of several nodes. A node with such a key bootstraps
+/// a cluster only if it is explicitly configured as a Prophet member.
 fn has_cluster_keys(settings: &Settings) -> bool {
     let mut keys = PORTS.iter().flat_map(|(bound, advertised, ..)| [*bound, *advertised]);
     has_role(settings) || settings.is_set("prophet.embed-etcd.join") || keys.any(|key| settings.is_set(key))
@@ -79,7 +79,8 @@ pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
     let is_local = is_loopback(&format!("{host}:1"));
     let (for_nodes, for_clients) = match settings.is_set("bind") {
         true => (settings.text("bind"), settings.text("bind")),
-        // Published ports are forwarded to the container's own address, which may differ from `host`.
+        // Bind all interfaces in a container: published ports are forwarded to the container's own address, which may
+        // differ from `host`.
         false if start.is_in_image && !is_local => (ALL_INTERFACES.into(), ALL_INTERFACES.into()),
         false if start.is_in_image && !is_chosen => (host.clone(), ALL_INTERFACES.into()),
         false => (host.clone(), host.clone()),

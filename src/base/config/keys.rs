@@ -85,7 +85,7 @@ configuration! {
         // The hosts in `peers` are normalized to lower case, and sorted.
         /// the hosts of Prophet's members, the same list on every node; any other host is a store only
         peers: Vec<String> = "peers", Value("[]"), Names;
-        /// the interface on which a node with host listens
+        /// the interface on which the node listens if the key host is set
         bind: Option<String> = "bind", AtStartup("host, or [::] in the image"), Name;
         /// listen address for raft messages and snapshots between stores
         addr_raft: String = "addr-raft", Value(r#""127.0.0.1:20001""#), Address;
@@ -99,7 +99,7 @@ configuration! {
         dir_data: PathBuf = "dir-data", AtStartup("none, or /data/matrixkv in the image"), Directory;
         /// labels of this store, such as its zone, for the placement of replicas
         labels: Vec<(String, String)> = "labels", Value("[]"), Labels;
-        /// what to report to Prophet instead of the disk's size
+        /// the storage capacity to report to Prophet instead of the disk's size
         capacity: Option<u64> = "capacity", AtStartup("disk size"), Size(1, 1024 * 1024 * TB);
         /// how long the node goes on serving after SIGTERM while /ready fails, so that a load balancer stops sending
         /// first
@@ -107,20 +107,20 @@ configuration! {
         /// keeps the cluster at its version after an upgrade, so that every node can be rolled back until `ctl upgrade
         /// --finish`
         hold_upgrade: bool = "hold-upgrade", Value("false"), Flag;
-        /// for a node that is wrongly refused as an old copy: the number from that message. The other nodes then forget
-        /// what the copy did, which can lose writes
+        /// lets a node start although its peers wrongly reject its data directory as a stale copy; use the number from
+        /// that error message. The peers then forget the runs of the node up to that number, which can lose writes
         disown_incarnation: u64 = "disown-incarnation", Value("0"), Count(0, 1_000_000_000);
-        /// a new name for each restore of all nodes from snapshots of their volumes. The nodes wait for each other, and
-        /// each shard continues from its latest log
+        /// starts a restore of all nodes from snapshots of their volumes; use a new name for each restore. The nodes
+        /// wait for each other, and each shard continues from its latest log
         restored: Option<String> = "restored", AtStartup("none, and the node starts as usual"), Name;
         /// listen address for clients of Redis
         redis_addr: Option<String> = "redis.addr", AtStartup("port 6379, or off if the file gives a role"), Address;
-        /// what the node names to clients of Sentinel; other hosts of its subnet get the default in place of a loopback
-        /// address
+        /// the address that the node reports to Redis Sentinel clients; if it is a loopback address, clients on other
+        /// hosts of the subnet get the default instead
         redis_advertise_addr: Option<String> = "redis.advertise-addr",
             AtStartup("redis.addr, with the advertised host for all interfaces"), Address;
-        /// which commands of a connection take effect in their order: all, or only those with a key in the same shard,
-        /// which is faster across shards
+        /// whether all pipelined commands of a connection take effect in order, or only those whose keys are in the
+        /// same shard, which is faster across shards
         redis_pipeline_order: String = "redis.pipeline-order",
             Value(r#""connection""#), OneOf(&["connection", "shard"]);
         /// listen address for clients of etcd, with gRPC and the JSON gateway
@@ -131,10 +131,9 @@ configuration! {
         /// old revisions of etcd's keys stay for this time at least, and for about twice as long at most; with "0s"
         /// only clients compact
         etcd_retention: Duration = "etcd.auto-compaction-retention", Value(r#""1h""#), Duration(0, 24 * 366 * HOUR);
-        /// store the time that leases have left, so that failovers and outages do not give them their full TTL each
-        /// time
+        /// persist the remaining TTLs of leases, so that a failover or an outage does not reset them to their full TTL
         etcd_lease_checkpoints: bool = "etcd.lease-checkpoints", Value("true"), Flag;
-        /// the version of etcd that clients are told, for a program that demands a later one
+        /// the etcd version that is reported to clients; raise it for a program that requires a later one
         etcd_version: String = "etcd.reported-version", Value(r#""3.5.30""#), Name;
         /// listen address for `/health`, `/ready` and `/metrics` without TLS and tokens; they show no key and no user
         monitor_addr: Option<String> = "monitor.addr", AtStartup("none, and that port is off"), Address;
@@ -161,10 +160,12 @@ configuration! {
         http_address: Option<String>;
         /// The reason why `dir_data` is not on persistent storage, if that was detected at startup. No key sets this.
         volatile_data: Option<&'static str>;
-        /// A likely mistake in the node's addresses, detected at startup from the machine's names. No key sets this.
+        /// A warning about a likely mistake in the node's addresses, found at startup by comparing them with the
+        /// machine's own names. No configuration key sets this.
         address_doubt: Option<String>;
-        /// Whether the node's role is set directly instead of through `peers`, and other machines can join it. With a
-        /// new data directory, such a node serves no keys until the cluster is replicated.
+        /// Whether this node, if it starts with a new data directory, serves no keys until the cluster is replicated.
+        /// True if the node's role is configured explicitly instead of through `peers`, and other machines can reach
+        /// it.
         waits_for_replicas: bool;
         /// The keys of `cluster` that this node's file, variables or flags set explicitly.
         cluster_keys: BTreeSet<&'static str>;
@@ -173,19 +174,20 @@ configuration! {
     /// Section `[security]`.
     struct SecurityConfig {
         /// the file from `matrixkv secret`, the same on all nodes; it gives every port TLS, and the cluster its first
-        /// administrator. Prefer the flag --secret, which a release without secrets refuses instead of ignoring it
+        /// administrator. Prefer the flag --secret: an old release without support for secrets rejects the flag, but
+        /// would ignore this key
         secret_path: Option<PathBuf> = "security.secret-path", AtStartup("none"), File;
-        /// instead of a secret: certificate of the authority that has signed those of all nodes and clients, in PEM;
-        /// with the next two keys every port speaks TLS. New files are loaded without a restart
+        /// instead of a secret: the CA certificate, in PEM, that has signed the certificates of all nodes and clients;
+        /// together with cert-path and key-path it enables TLS on every port. New files are loaded without a restart
         ca_path: Option<PathBuf> = "security.ca-path", AtStartup("none"), File;
         /// certificate of this node; it must name the host of each address at which others reach the node
         cert_path: Option<PathBuf> = "security.cert-path", AtStartup("none"), File;
-        /// private key of this certificate
+        /// private key of the certificate in cert-path
         key_path: Option<PathBuf> = "security.key-path", AtStartup("none"), File;
-        /// clients need a certificate too; nodes always do
+        /// whether clients must present a certificate; nodes always must
         client_cert_auth: bool = "security.client-cert-auth", AtStartup("true, or false if the secret has a token"), Flag;
-        /// once the cluster has users, requests need the token of one; false admits every client that reaches this
-        /// node, for an administrator who has lost all tokens
+        /// once the cluster has users, requests need a user's token; false admits every client that reaches this node,
+        /// for an administrator who has lost all tokens
         token_auth: bool = "security.token-auth", Value("true"), Flag;
         /// on a node without TLS: the networks, such as "10.0.0.0/8", that may connect beside this machine. Every host
         /// there can pose as a node, and so read and write all data
@@ -197,9 +199,10 @@ configuration! {
         insecure: bool = "security.insecure", Value("false"), Flag;
     }
     derived {
-        /// Whether `client-cert-auth` is set explicitly, in which case the secret does not change it.
+        /// Whether `client-cert-auth` is set explicitly, in which case a token in the secret file does not turn it off.
         is_client_cert_auth_given: bool;
-        /// The SHA-256 hash of the token in the secret. See [`SecurityConfig::set_first_admin`].
+        /// The SHA-256 hash of the first administrator's token, from the secret file. See
+        /// [`SecurityConfig::set_first_admin`].
         first_admin: Option<[u8; 32]>;
     }
 
@@ -209,11 +212,11 @@ configuration! {
         tick_interval: Duration = "raft.tick-interval", Value(r#""100ms""#), Duration(1, MINUTE);
         /// ticks between a leader's heartbeats
         heartbeat_ticks: usize = "raft.heartbeat-ticks", Value("2"), Count(1, 1000);
-        /// ticks without a leader until an election; over twice heartbeat-ticks
+        /// ticks without a leader until an election; must be more than twice heartbeat-ticks
         election_timeout_ticks: usize = "raft.election-timeout-ticks", Value("10"), Count(3, 10_000);
         /// ticks without traffic after which a shard sends no heartbeats of its own; 0 is never
         quiet_after_ticks: u64 = "raft.quiet-after-ticks", Value("2"), Count(0, 1_000_000);
-        /// no proposal is larger; one request over it is refused; fits a frame
+        /// maximum size of a raft proposal; a larger request is refused. Must fit into limits.frame-bytes-max
         max_entry_bytes: u64 = "raft.max-entry-bytes", Value(r#""10MB""#), Size(KB, GB);
         /// bytes of entries in one append message; one entry always goes, whatever its size
         max_size_per_msg: u64 = "raft.max-size-per-msg", Value(r#""1MB""#), Size(KB, GB);
@@ -231,16 +234,17 @@ configuration! {
     struct RaftLogConfig {
         /// entries kept before the log is compacted; four times as many for a follower that lags
         compact_threshold: u64 = "raft.raft-log.compact-threshold", Value("256"), Count(1, COUNT_MAX);
-        /// applied entries kept of those that every replica has; entries that are removed this early never reach the
-        /// data file
+        /// applied entries that stay in the log once every replica has them; entries that are compacted this early are
+        /// never written to the data file
         keep_replicated: u64 = "raft.raft-log.keep-replicated", Value("1"), Count(1, COUNT_MAX);
-        /// bytes of entries over which fewer are kept; four times as many for a follower that lags
+        /// size of the log above which it is compacted before reaching compact-threshold; four times as much for a
+        /// follower that lags
         compact_bytes: u64 = "raft.raft-log.compact-bytes", Value(r#""16MB""#), Size(1, TB);
     }
 
     /// Section `[snapshot]`.
     struct SnapshotConfig {
-        /// bytes of keys and values in one chunk of a snapshot, about: a row is never cut
+        /// approximate size of the keys and values in one chunk of a snapshot; a row is never split across chunks
         snap_chunk_size: u64 = "snapshot.snap-chunk-size", Value(r#""512KB""#), Size(64, GB);
         /// snapshot chunks that one store has under way at once
         max_concurrency_snap_chunks: usize = "snapshot.max-concurrency-snap-chunks", Value("8"), Count(1, 1024);
@@ -252,10 +256,12 @@ configuration! {
 
     /// Section `[replication]`.
     struct ReplicationConfig {
-        /// how often a leader reports its shard; lowered to a fifth of the shorter down-time
+        /// how often a leader reports its shard to Prophet; at most a fifth of max-peer-down-time and of
+        /// max-container-down-time
         shard_heartbeat_duration: Duration = "replication.shard-heartbeat-duration",
             Value(r#""2s""#), Duration(10, HOUR);
-        /// how often a store reports itself; lowered to a fifth of the shorter down-time
+        /// how often a store sends a heartbeat to Prophet; at most a fifth of max-peer-down-time and of
+        /// max-container-down-time
         store_heartbeat_duration: Duration = "replication.store-heartbeat-duration",
             Value(r#""10s""#), Duration(10, HOUR);
         /// how often a replica asks whether it is still a member
@@ -275,7 +281,8 @@ configuration! {
         prophet_node: bool = "prophet.prophet-node", Value("false"), Flag;
         /// on a node that is no Prophet member: the members' client URLs
         external_etcd: Vec<String> = "prophet.external-etcd", Value("[]"), Urls;
-        /// how long an empty first Prophet node listens for a running cluster before it founds one
+        /// how long the first Prophet node, if its data directory is empty, waits to be contacted by a running cluster
+        /// before it bootstraps a new one
         founding_wait: Duration = "prophet.founding-wait", Value(r#""3s""#), Duration(0, HOUR);
     }
     sections {
@@ -283,8 +290,8 @@ configuration! {
         embed_etcd: EmbedEtcdConfig;
     }
     derived {
-        /// False if `name` is merely the machine's hostname, which changes with each new container. The data directory
-        /// is not tied to such a name.
+        /// False if `name` is merely the machine's hostname, which changes with each new container. The node then does
+        /// not require its data directory to have been created under the same name.
         is_name_chosen: bool;
         /// The keys at which the first shard is split, from `[prophet.replication] initial-split-keys`.
         initial_split_keys: Vec<String>;
@@ -293,15 +300,15 @@ configuration! {
         /// a store that sends no heartbeat for this long counts as down, and its replicas are rebuilt elsewhere
         max_store_down_time = "prophet.schedule.max-container-down-time",
             Value(r#""30m""#), Duration(SECOND, 365 * DAY);
-        /// leader moves under way at once; 0 is none
+        /// maximum number of concurrent leader transfers; 0 disables them
         leader_limit = "prophet.schedule.leader-schedule-limit", Value("4"), Count(0, COUNT_MAX);
-        /// shard moves under way at once; 0 is none
+        /// maximum number of concurrent replica moves for balancing; 0 disables them
         shard_limit = "prophet.schedule.resource-schedule-limit", Value("2048"), Count(0, COUNT_MAX);
-        /// repairs under way at once; 0 is none
+        /// maximum number of concurrent replica repairs; 0 disables them
         repair_limit = "prophet.schedule.replica-schedule-limit", Value("64"), Count(0, COUNT_MAX);
-        /// a store with more snapshots under way gets no more replicas; those under 1MB do not count
+        /// a store with more snapshots in progress than this gets no new replicas; snapshots under 1MB do not count
         max_snapshots = "prophet.schedule.max-snapshot-count", Value("3"), Count(1, COUNT_MAX);
-        /// a store with more replicas that lag gets no more
+        /// a store with more lagging replicas than this gets no new replicas
         max_pending_peers = "prophet.schedule.max-pending-peer-count", Value("16"), Count(1, COUNT_MAX);
         /// a shard of at most 256KB that has not changed for so long is merged into the one before it; "0s" turns this
         /// off
@@ -311,9 +318,9 @@ configuration! {
         split_load = "prophet.schedule.split-load", Value("3000"), Count(0, 1_000_000_000);
         /// names of nodes that lead a shard only if no other replica can
         avoid_leaders = "prophet.schedule.avoid-leaders", Value("[]"), Names;
-        /// leaders go to the stores with all these labels, such as a zone, while those are sound
+        /// leaders go to the stores with all these labels, such as a zone, as long as those stores are healthy
         prefer_leaders = "prophet.schedule.prefer-leaders", Value("[]"), Labels;
-        /// a store fuller than this gets no more replicas; over high-space-ratio
+        /// a store whose disk is fuller than this gets no new replicas; must exceed high-space-ratio
         low_space_ratio = "prophet.schedule.low-space-ratio", Value("0.8"), Ratio;
         /// above this share of its disk, Prophet prefers other stores for new replicas
         high_space_ratio = "prophet.schedule.high-space-ratio", Value("0.7"), Ratio;
@@ -323,7 +330,8 @@ configuration! {
     struct EmbedEtcdConfig {
         /// empty on the first Prophet node; on a later one, peer URLs of existing members
         join: Vec<String> = "prophet.embed-etcd.join", Value(r#""""#), UrlsWithCommas;
-        /// "existing" forbids to found a cluster: with an empty join and an empty folder the node waits for its old one
+        /// with "existing" the node never bootstraps a cluster: if join and the data directory are empty, it waits for
+        /// its old cluster
         initial_cluster_state: String = "prophet.embed-etcd.initial-cluster-state",
             Value(r#""new""#), OneOf(&["new", "existing"]);
         /// listen address at which a member of Prophet lists all members, over TLS if the node has certificates
@@ -342,8 +350,9 @@ configuration! {
         max_replicas = "prophet.replication.max-replicas", Value("3"), Count(1, 9);
         /// labels by which replicas are kept apart; without any, the label zone is used if all stores have it
         location_labels = "prophet.replication.location-labels", Value("[]"), Names;
-        // The next key is not a cluster setting. Its field is in `ProphetConfig`.
-        /// the first shard is created cut at these keys; none longer than limits.key-bytes-max
+        // Although it is declared in the `cluster` block, `initial-split-keys` is not a cluster setting. Its field is
+        // in `ProphetConfig`.
+        /// a new cluster starts with its key space split at these keys; none may be longer than limits.key-bytes-max
         "prophet.replication.initial-split-keys", Value("[]"), AscendingKeys;
     }
 
@@ -360,7 +369,7 @@ configuration! {
         key_bytes_max: usize = "limits.key-bytes-max", Value(r#""4KB""#), Size(1, MB);
         /// longest value
         value_bytes_max: usize = "limits.value-bytes-max", Value(r#""8MB""#), Size(1, GB);
-        /// longest HTTP body, as sent: what JSON escapes add counts
+        /// maximum size of an HTTP body as it is sent, including JSON escapes
         body_bytes_max: usize = "limits.body-bytes-max",
             AtStartup("value-bytes-max + key-bytes-max + 64KB"), Size(1, 2 * GB);
         /// headers of one request
@@ -371,19 +380,19 @@ configuration! {
         header_timeout: Duration = "limits.header-timeout", Value(r#""10s""#), Duration(10, HOUR);
         /// connections of clients at once, on each port
         connections_max: usize = "limits.connections-max", Value("4096"), Count(1, COUNT_MAX);
-        /// the same, of clients at one address; lower it so that one of them cannot take all places, but not behind a
-        /// proxy
+        /// maximum number of concurrent connections from one client address; lower it so that one client cannot use up
+        /// connections-max, unless all clients come through a proxy
         connections_per_client_max: usize = "limits.connections-per-client-max",
             SameAs("limits.connections-max"), Count(1, COUNT_MAX);
-        /// requests of clients at once; one more is answered 503, or waits if it came by the Redis protocol. A store
-        /// has eight times as many under way, from all nodes together
+        /// maximum number of concurrent client requests; further ones are answered 503, or wait if they use the Redis
+        /// protocol. A store accepts eight times as many from all nodes together
         requests_in_flight_max: usize = "limits.requests-in-flight-max", Value("4096"), Count(1, COUNT_MAX);
-        /// the same, of clients at one address; lower it so that one of them cannot take all places, but not behind a
-        /// proxy
+        /// maximum number of concurrent requests from one client address; lower it so that one client cannot use up
+        /// requests-in-flight-max, unless all clients come through a proxy
         requests_per_client_max: usize = "limits.requests-per-client-max",
             SameAs("limits.requests-in-flight-max"), Count(1, COUNT_MAX);
-        /// wrong tokens a second from one address; the answer to each further one waits a second. Valid tokens never
-        /// wait
+        /// failed logins per second from one address, above which each further failure is answered after a delay of one
+        /// second. Valid tokens are never delayed
         failed_logins_per_client_max: usize = "limits.failed-logins-per-client-max", Value("10"), Count(1, COUNT_MAX);
         /// watches that a node serves at once; one more is refused
         watchers_max: usize = "limits.watchers-max", Value("10000"), Count(0, COUNT_MAX);
@@ -399,10 +408,10 @@ configuration! {
         peer_queue_bytes_max: u64 = "limits.peer-queue-bytes-max", Value(r#""64MB""#), Size(KB, 16 * GB);
         /// messages waiting to be sent to one peer on one channel
         peer_queue_messages_max: usize = "limits.peer-queue-messages-max", Value("8192"), Count(1, COUNT_MAX);
-        /// longest message between nodes; 1MB over max-entry-bytes and max-size-per-msg at least, and over a chunk with
-        /// a value
+        /// maximum size of a message between nodes; must be at least 1MB larger than max-entry-bytes, than
+        /// max-size-per-msg, and than a snapshot chunk plus one value
         frame_bytes_max: u64 = "limits.frame-bytes-max", Value(r#""256MB""#), Size(2 * MB, 2 * GB);
-        /// writes of one shard that wait for their decision
+        /// maximum number of writes of one shard that wait to be committed
         proposals_pending_max: usize = "limits.proposals-pending-max", Value("16384"), Count(1, COUNT_MAX);
         /// reads of one shard that wait for their read index
         reads_pending_max: usize = "limits.reads-pending-max", Value("16384"), Count(1, COUNT_MAX);
@@ -410,9 +419,9 @@ configuration! {
         /// disk-reserve. The rows of a full segment are flushed to the data file in the background, and stay in memory
         /// until then. A higher value applies to new data folders only
         journal_bytes_max: usize = "limits.journal-bytes-max", Value(r#""16MB""#), Size(1, 64 * MB);
-        /// unused bytes in the data files over which a node gives their space back to the disk
+        /// unused bytes in the data files above which a node returns their space to the file system
         file_slack_max: u64 = "limits.file-slack-max", Value(r#""64MB""#), Size(1, TB);
-        /// time in which a node reads all its data once, to find and repair damage; 0 turns this off
+        /// period in which a node reads all its data once, to find and repair corruption; 0 turns this off
         scrub_interval: Duration = "limits.scrub-interval", Value(r#""7d""#), Duration(0, 366 * DAY);
         /// memory for request bodies, logs, caches and queues; what the process uses beside them is not counted
         memory_max: Option<u64> = "limits.memory-max",
@@ -466,9 +475,9 @@ pub struct ClusterSettings {
     pub avoid_leaders: Vec<String>,
     /// Leaders are preferably placed on stores that have all of these labels.
     pub prefer_leaders: Vec<(String, String)>,
-    /// The generation to which a restore from a backup has raised all shards, or zero if there was no restore. The
-    /// generation forms the high bits of a key's version. Administrators do not set this field: it is distributed with
-    /// the settings so that it survives the loss of Prophet's quorum.
+    /// The generation (the high bits of a key's version) to which a restore from a backup has raised all shards, so
+    /// that key versions from before the backup are not reused. Zero if there was no restore. Administrators do not set
+    /// this field: it is distributed with the settings so that it survives the loss of Prophet's quorum.
     pub first_generation: u64,
 }
 

@@ -12,8 +12,8 @@ const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 const CACHE_MIN: u64 = 4 << 20;
 /// A cap on the page cache for simulations. In production only the memory limit applies.
 const CACHE_MAX: Threshold<u64> = threshold!("page-cache-bytes", u64::MAX);
-/// The maximum size of the [deferred rows](Limits::deferred_bytes), in WAL segments. A node has to read all of them at
-/// startup.
+/// The maximum size of the [deferred rows](Limits::deferred_bytes) (flushed rows that are not in redb's B-tree yet), as
+/// a multiple of the WAL segment size. Limited because a node has to read all of them at startup.
 const DEFERRED_SEGMENTS_MAX: usize = 32;
 /// The size in bytes below which a small `disk-reserve` does not shrink a WAL segment.
 const SEGMENT_MIN: u64 = 1 << 20;
@@ -44,8 +44,9 @@ impl Limits {
         usize::try_from(self.memory() / 12).unwrap_or(usize::MAX)
     }
 
-    /// Returns how many bytes the reads in one turn of a store's event loop may return, which they can exceed by one
-    /// value. These bytes are not yet charged to the budget for responses.
+    /// Returns how many bytes the reads in one ready cycle of a store may return in total. The last value may exceed
+    /// the limit. A separate limit is needed because these bytes are not yet charged to the memory budget for
+    /// responses.
     pub fn turn_response_bytes_max(&self) -> u64 {
         self.memory() / 32
     }
@@ -67,7 +68,8 @@ impl Limits {
 
     /// Returns the size in bytes of one WAL segment of `store.redb`. At most two segments are in memory.
     pub fn segment_bytes(&self) -> usize {
-        // Rows only use disk space once flushed, so both segments must fit into the disk reserve or the ballast.
+        // Rows only take space in the data file once they are flushed. A nearly full disk must still be able to flush
+        // both segments, so they must fit into the disk reserve or the space held by the ballast file.
         let by_reserve = if self.disk_reserve == 0 { u64::MAX } else { (self.disk_reserve / 32).max(SEGMENT_MIN) };
         self.journal_bytes_max.min(usize::try_from(by_reserve.min(self.memory() / 32)).unwrap_or(usize::MAX))
     }
@@ -81,15 +83,15 @@ impl Limits {
     /// Returns the maximum number of raft snapshots that a store sends concurrently. Further snapshots wait until raft
     /// requests them again.
     ///
-    /// Each snapshot pins a view, and with it the rows that were in memory when it started, which is up to two WAL
-    /// segments. Exports also pin a view, and are limited to half this number.
+    /// Each snapshot pins a read view of the engine, which keeps up to two WAL segments of rows in memory. Exports also
+    /// pin a read view, and are limited to half the returned number.
     pub fn snapshots_max(&self) -> usize {
         let segments = 2 * self.segment_bytes() as u64;
         usize::try_from(self.memory() / 4 / segments.max(1)).unwrap_or(usize::MAX).clamp(1, SNAPSHOTS_MAX)
     }
 
-    /// Returns the longest write pause for a consistent snapshot. Unless `cut-pause-max` is set, a slow cluster gets
-    /// one second.
+    /// Returns how long writes may be paused at most while a consistent snapshot is taken. This is `cut-pause-max` if
+    /// that key is set. Otherwise it is one second, which a slow cluster may need.
     pub fn longest_write_pause(&self) -> Duration {
         if self.cut_pause_grows { Duration::from_secs(1) } else { self.cut_pause_max }
     }

@@ -37,8 +37,8 @@ const IDENTITY_KEYS: [&str; 17] = [
     "prophet.embed-etcd.advertise-peer-urls",
 ];
 
-/// Warns about each directory with existing data that the node would have used if no variable or flag had overridden
-/// `dir-data`.
+/// Warns if an environment variable or a flag overrides `dir-data`, while a directory that the node would otherwise
+/// have used already contains data.
 pub(super) fn hidden_data_dir_warnings(
     file: &str,
     file_settings: &Settings,
@@ -80,8 +80,8 @@ pub(super) fn hidden_data_dir_warnings(
 /// Warns about each key of the node's identity that an environment variable or a flag changes.
 pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings, settings: &Settings) -> Vec<Warning> {
     host::normalize(&mut file_settings);
-    // A file with a role but no `host` or `peers` fully describes a node. Setting either key would change the name,
-    // addresses and peers that the file leaves at their defaults.
+    // A file that sets the node's role but neither `host` nor `peers` fully describes a node. If a variable or flag
+    // adds `host` or `peers`, it changes the name, addresses and peers that the file left at their defaults.
     let is_complete = host::has_role(&file_settings) && !file_settings.is_set("host") && !file_settings.is_set("peers");
     let mut warnings = Vec::new();
     for key in IDENTITY_KEYS {

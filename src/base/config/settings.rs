@@ -151,8 +151,8 @@ impl TomlWalker<'_> {
             let cause = cause.map_or_else(String::new, |why| format!(" ({why})"));
             return Err(self.invalid_value(key.path, value, format!("{}{cause}", key.kind)));
         };
-        // Only warn for names and labels: a path that begins with a variable has its own warning, and user keys may
-        // contain anything.
+        // Warn about an unexpanded `${VARIABLE}` only in names and labels. A path that begins with a variable has its
+        // own warning, and split keys may contain any text.
         if let Some(why) = unexpanded.filter(|_| matches!(key.kind, Kind::Name | Kind::Names | Kind::Labels)) {
             self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} counts as it stands: {why}")));
         }

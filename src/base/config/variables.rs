@@ -61,8 +61,8 @@ pub(super) fn key_of(name: &str) -> Option<&'static KeyInfo> {
     }
 }
 
-/// Checks a variable that sets no key. Other programs set such variables too, so most only cause a warning. The value
-/// may be a secret, and is never displayed.
+/// Checks an environment variable that matches no configuration key. Other programs also set `MATRIXKV_*` variables, so
+/// most unknown ones only cause a warning. The value may be a secret, and is never displayed.
 pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, ConfigError> {
     let Some(rest) = name.strip_prefix(PREFIX) else { return Ok(None) };
     if NON_CONFIG_VARIABLES.contains(&rest) || is_service_link(rest, value) {
@@ -74,8 +74,8 @@ pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, 
     }
 }
 
-/// Returns the `[security]` variable of which `name` is probably a misspelling. Ignoring such a variable could leave
-/// the node less protected than intended.
+/// Returns the `[security]` variable of which `name` is probably a misspelling. Ignoring a misspelled security variable
+/// could leave the node less protected than intended.
 fn suggest_security_variable(name: &str, rest: &str) -> Option<String> {
     let keys = KEYS.iter().filter(|key| key.section() == "security");
     // Users often omit the section name.

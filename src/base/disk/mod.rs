@@ -26,8 +26,8 @@ pub enum ReadFault {
 #[error("{0}")]
 struct Unreadable(String);
 
-/// The error for a required block that contains only zeros, including its checksum. A scrub of all blocks cannot detect
-/// this corruption, because the block looks as if it was never written.
+/// The error for a block that should hold data but contains only zeros, including its checksum. A scrub that verifies
+/// all block checksums cannot detect this corruption, because the block looks as if it was never written.
 #[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 #[error("{0}: {CORRUPTION_SUFFIX}")]
@@ -87,8 +87,9 @@ pub trait Disk: Send + Sync {
     /// Creates a directory and any missing parents.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Creates a directory like [`Self::create_dir`], and revokes other users' permissions on it. A directory with an
-    /// entry for which `is_own` is false keeps its permissions, since other programs may need it.
+    /// Creates a directory like [`Self::create_dir`], and revokes other users' permissions on it. `is_own` tells
+    /// whether a file name belongs to MatrixKV. A directory that contains other files keeps its permissions, since
+    /// other programs may need it.
     fn create_private_dir(&self, dir: &Path, is_own: &dyn Fn(&str) -> bool) -> io::Result<()> {
         self.create_dir(dir)?;
         if self.list(dir)?.iter().all(|name| is_own(name) || name == "lost+found") {

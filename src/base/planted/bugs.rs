@@ -53,7 +53,8 @@ bugs! {
     FoundOnSilence = "found-on-silence",
     /// A node with `peers` accepts writes before its new cluster is replicated.
     WriteUnreplicated = "write-before-replication",
-    /// A node reports its new build although `hold-upgrade` is set.
+    /// An upgraded node reports its new version to Prophet although `hold-upgrade` is set, so that no rollback is
+    /// possible.
     IgnoreHold = "ignore-held-upgrade",
     /// An incremental backup does not record the keys that were deleted.
     OmitDeletions = "increment-without-deletions",
@@ -63,20 +64,24 @@ bugs! {
     AdmitUnproven = "admit-unproven-folder",
     /// A node accepts messages, and an outdated user list, from a store that it knows was removed from the cluster.
     ListenToGivenUp = "listen-to-given-up",
-    /// A node rounds down the data directory versions of its peers before it persists them.
+    /// A node rounds down the batch counts that it remembers of its peers' data directories before it persists them, so
+    /// it may miss a stale copy.
     RoundSavedVersions = "round-saved-versions",
     /// A follower keeps running and serving reads although its committed entries conflict with its leader's log.
     IgnoreForkedLog = "ignore-forked-log",
-    /// A restore destroys a merged shard's replica as soon as the absorbing shard serves, although that replica has the
-    /// newest log for keys that were split off earlier.
+    /// A restore from volume snapshots destroys the replica of a merged-away shard as soon as the surviving shard is
+    /// serving. That replica may still have the newest log for other keys, which were split off before the merge.
     RestoreAbsorberFirst = "restore-absorber-first",
     /// After a restore, shards regain their replicas only on stores that are within `low-space-ratio`.
     RestoreOneReplica = "restore-one-replica",
-    /// A removed replica deletes all of its rows, including those of a split that it never applied.
+    /// A removed replica deletes all of its rows, including those that a split moved to another shard. The replica
+    /// never applied that split, so it has no proof that another copy of them exists.
     RemoveUnprovenKeys = "remove-unproven-keys",
-    /// A follower that missed a split does not offer its rows to a recovery, because it still has a leader.
+    /// A follower that missed a split does not offer its rows for the recovery of a shard that lost its quorum, because
+    /// the follower's own shard still has a leader.
     IgnoreFollowerBehind = "ignore-follower-behind",
-    /// A replica that skips a split by installing a snapshot eventually deletes the rows of the other half.
+    /// A replica that misses a split, because it installs a later snapshot instead, eventually deletes its rows of the
+    /// split-off shard.
     SweepSkippedHalf = "sweep-skipped-half",
     /// A Prophet member that lost its data directory rejoins under its old replica id.
     ReviveMember = "revive-lost-member",
@@ -103,19 +108,20 @@ bugs! {
     DownFromSaved = "down-from-saved-heartbeats",
     /// The applied index is persisted one batch before the data that it covers, as in etcd 3.5.
     AppliedAhead = "applied-index-before-its-data",
-    /// A destroyed replica is recreated under its old id without its votes, as in RethinkDB when a table was
-    /// reconfigured.
+    /// A destroyed replica is recreated under its old id, and has forgotten its votes. RethinkDB had this bug when a
+    /// table was reconfigured.
     ComeBack = "removed-replica-comes-back",
-    /// The completion of a range's garbage collection is not persisted. After a restart the range is deleted again,
-    /// although it may belong to a new replica by then, as in TiKV.
+    /// A store does not persist that it has finished deleting a destroyed replica's key range. After a restart it
+    /// deletes the range again, although a new replica may own it by then. TiKV had this bug.
     OverlappedDestroy = "destroy-over-a-new-replica",
-    /// A store executes an order from Prophet without checking its `conf_ver`.
+    /// A store executes an operator step from Prophet without checking that the shard's `conf_ver` is unchanged.
     ObeyStale = "stale-operator-obeyed",
     /// Raft counts a new learner as a voter, although it has no data.
     PhantomVoter = "phantom-voter",
     /// A read with the epoch from just before a split uses the parent shard's read index for keys that were split off.
     ReadAcrossSplit = "read-index-kept-across-split",
-    /// Every leader that applies a split takes the new shard's first term, not only the one that proposed the split.
+    /// Every leader that applies a split becomes the leader of the new shard's first term, not only the one that
+    /// proposed the split.
     ManyFirstLeaders = "inherit-without-proposing",
     /// Installing a raft snapshot keeps the old rows that the snapshot does not overwrite.
     KeepOldRows = "snapshot-over-old-rows",
@@ -160,13 +166,14 @@ bugs! {
     TrustPageCache = "trust-page-cache",
     /// A request that is rejected by the in-flight limit is counted as in flight forever.
     CountRefused = "count-refused-requests",
-    /// The later pages of an export are read from the newest view instead of the pinned one.
+    /// The later pages of an export are read from the latest data instead of the read view that was pinned for the
+    /// first page.
     ExportFromNewest = "export-from-newest",
     /// A node evaluates a write's condition with a separate read, and then writes unconditionally.
     JudgeTooSoon = "judge-before-proposal",
     /// The right half of a split restarts its revision from zero.
     LoseRevision = "lose-revision-on-split",
-    /// A new leader uses its node's clock as the shard's time.
+    /// A new leader measures TTLs by its own node's clock instead of continuing the shard's replicated clock.
     OwnTime = "time-of-the-node",
     /// TTLs do not count down while all replicas of a shard are stopped.
     IgnoreStops = "ttls-ignore-stops",
@@ -174,9 +181,11 @@ bugs! {
     IgnoreStalls = "ttls-ignore-stalls",
     /// A write's absolute expiry is pushed back by the time that the request spent waiting.
     IgnoreWaits = "ttls-ignore-waits",
-    /// A restarted leader measures its downtime by the fastest wall clock instead of by a majority.
+    /// A restarted leader measures how long the shard was down by the wall clock that is furthest ahead, instead of by
+    /// the clocks of a majority.
     TrustFastestWallClock = "trust-fastest-wall-clock",
-    /// A shard counts an outage towards the retention of write ids, and so forgets them too early.
+    /// A shard counts an outage towards the time for which it remembers write ids to deduplicate retries, and so
+    /// forgets them too early.
     OutageAgesIds = "outage-ages-ids",
     /// Expiring a key also deletes a newer value that was written in the meantime.
     ExpireNewer = "expire-newer-value",
@@ -200,15 +209,17 @@ bugs! {
     ReuseReadContext = "reuse-read-context",
     /// A Prophet member that continues alone after losing its quorum ignores the metadata known to the other nodes.
     RecoverAlone = "recover-from-own-knowledge",
-    /// The preview of a recovery uses only the routes of the node that received the request.
+    /// The dry run of a recovery from quorum loss uses only the shard routes known to the node that received the
+    /// request.
     PreviewAlone = "preview-from-own-routes",
-    /// A store executes a recovery over the keys of a shard that still has a reachable leader.
+    /// A store runs a recovery from quorum loss for keys whose shard still has a reachable leader.
     TakeLivingKeys = "recover-over-a-living-shard",
     /// A backup omits the TTLs of keys.
     BackUpNoLifetimes = "back-up-without-ttls",
     /// A restore gives each key the TTL that it had at backup time, ignoring the backup's age.
     RestoreIgnoresStamp = "restore-ignores-stamp",
-    /// A restore ages the unchanged keys of a restore point by the wall clock of the machine that created the point.
+    /// When restoring a continuous backup, the TTLs of unchanged keys are shortened by the wall clock of the machine
+    /// that took the backup, instead of by the shard's clock.
     AgePointsByWallClock = "age-points-by-wall-clock",
     /// A restore sends text values as JSON, whose escapes can push a valid value over the request body limit.
     RestoreAsJson = "restore-as-json",
@@ -219,14 +230,14 @@ bugs! {
     /// A replica that was once unreachable when its group quiesced is treated as unreachable whenever the group
     /// quiesces.
     StayAbsent = "stay-absent-when-quiet",
-    /// When computing the stats for a split, the leader does not subtract the writes made between the preparation and
-    /// its scan.
+    /// When computing the shard stats for a split, the leader counts the writes between the split's preparation and its
+    /// scan of the rows twice.
     CountChangesTwice = "count-split-changes-twice",
     /// A snapshot installation does not persist that the old rows are deleted, so a restart deletes the new rows too.
     ClearAgain = "clear-again-after-restart",
     /// A destroyed replica leaves its hard state behind for the next replica of the same shard on that store.
     LeaveHardState = "leave-hard-state-behind",
-    /// A flush that is resumed after a restart is marked as covering the whole WAL instead of only its own segment.
+    /// A flush that is resumed after a restart is recorded as covering the whole WAL instead of only its own segment.
     ResumeWithLastMark = "resume-flush-with-last-mark",
     /// The router reports the outcome of a retried write from the last attempt alone, although an earlier one may have
     /// succeeded.
@@ -237,7 +248,7 @@ bugs! {
     ReuseVersions = "reuse-versions-after-recovery",
     /// A new leader scans for keys with a TTL before it has applied the entries of earlier leaders.
     WalkTooSoon = "walk-before-own-term",
-    /// An export whose pinned view is lost continues in a new view instead of failing.
+    /// An export whose pinned read view is lost continues with a newer view of the data instead of failing.
     ResumeLostExport = "resume-lost-export",
     /// Pipelined Redis commands are ordered only within each shard, regardless of the setting.
     OvertakeInPipeline = "overtake-in-pipeline",
@@ -275,10 +286,11 @@ bugs! {
     PlaceBeforeValue = "place-before-value",
     /// Value log garbage collection rewrites a value that the same flush replaces.
     CollectReplaced = "collect-replaced",
-    /// A row in the WAL references a raft entry in the previous WAL segment.
+    /// A row in the WAL stores its value as a reference to a raft entry in the previous WAL segment, which may be
+    /// reused first.
     QuoteOtherSegment = "quote-other-segment",
-    /// The memtable cancels a deletion against the row's last change, although redb still has an older version of the
-    /// row.
+    /// When a row is deleted, the memtable drops both the deletion and the row's last write, although redb still has an
+    /// older version of the row.
     ForgetRemoval = "forget-removal",
     /// After a restart, a row is assumed to be absent from redb, although an interrupted flush may have written it.
     NewAfterStart = "new-after-start",
@@ -311,7 +323,8 @@ bugs! {
     SplitLosesFence = "split-loses-fence",
     /// A committed transaction's primary lock is released before its writes are applied on the other shards.
     AnchorFirst = "anchor-first",
-    /// A committed write is applied over a lock that reserved a different version.
+    /// A transaction's committed write is applied to a key although the key's lock reserved a different version for the
+    /// write.
     SettleAnyVersion = "settle-any-version",
     /// A coordinator releases its locks although the outcome of its commit request is unknown.
     ReleaseUndecided = "release-undecided",
@@ -320,7 +333,7 @@ bugs! {
     ResentDecisionAborts = "resent-decision-aborts",
     /// A read-only transaction reads each shard only once, without verifying that the reads were consistent.
     ReadOnce = "read-once",
-    /// A read-only transaction ignores locks whose transactions may write.
+    /// A read-only transaction ignores the write locks of other transactions.
     LookPastHold = "look-past-hold",
     /// A key that was created and deleted again between two reads is considered unchanged.
     IgnoreRemovals = "ignore-removals",
@@ -334,19 +347,20 @@ bugs! {
     MissOldHolds = "miss-old-holds",
     /// A consistent snapshot includes a store that paused writes only after another store had resumed them.
     CountLatePause = "count-late-pause",
-    /// A consistent snapshot includes a shard whose raft log has changed since its view was taken.
+    /// A consistent snapshot includes a shard whose raft log has changed since the store pinned its read view.
     CutChangedLog = "cut-changed-log",
-    /// A consistent snapshot uses a leader's view without confirming the leadership with a quorum.
+    /// A consistent snapshot uses a leader's data without confirming the leadership with a quorum.
     CutUnconfirmed = "cut-unconfirmed",
     /// A consistent snapshot omits committed writes that so far are recorded only in a primary lock.
     CutIgnoresAnchor = "cut-ignores-anchor",
-    /// A page of a consistent snapshot is read from the newest view instead of the pinned one.
+    /// A page of a consistent snapshot is read from the latest data instead of the snapshot's pinned read view.
     CutFromNewest = "cut-from-newest",
     /// A scan combines pages that were read at different times without validating them.
     JoinUnchecked = "scan-joins-unchecked-parts",
     /// The validation of a scanned range checks for changes, but not for locks.
     CheckIgnoresLocks = "scan-check-ignores-locks",
-    /// A shard is frozen for a merge although its rows have changed since they were measured.
+    /// A shard is frozen for a merge although its rows have changed since their size was checked against the limit for
+    /// merges.
     FreezeAnyRows = "freeze-any-rows",
     /// A shard that is frozen for a merge accepts writes.
     FrozenWrites = "frozen-writes",
@@ -354,7 +368,8 @@ bugs! {
     FrozenReads = "frozen-reads",
     /// A shard that is frozen for a merge absorbs its right neighbour.
     FrozenAbsorbs = "frozen-absorbs",
-    /// A shard that was split again at the same key absorbs an already merged shard a second time.
+    /// A shard merges with its right neighbour and is split again at the same key. It then applies a repeated request
+    /// for the old merge a second time.
     IgnoreNext = "ignore-next",
     /// After a split, the left shard still records its former right neighbour.
     SplitKeepsNext = "split-keeps-next",
@@ -368,11 +383,12 @@ bugs! {
     MergeLosesFence = "merge-loses-fence",
     /// A merge does not convert the absorbed keys' expiry times to the surviving shard's clock.
     MergeKeepsExpiries = "merge-keeps-expiries",
-    /// A merge converts expiry times using the last time in the log instead of the leader's current time.
+    /// When a merge converts expiry times to the surviving shard's clock, it uses the last time in the log instead of
+    /// the leader's current time.
     AbsorbWithoutTime = "absorb-without-time",
-    /// A merge is applied while another replica on the store still owns the absorbed keys.
+    /// A merge is applied while another replica on the same store still owns the keys that are merged in.
     AbsorbOverOwners = "absorb-over-owners",
-    /// A merge waits for the stale local replicas of the absorbed keys to be removed, instead of destroying them.
+    /// A merge waits for the store's stale replicas of the merged-in keys to be removed, instead of destroying them.
     LeaveOldOwners = "leave-old-owners",
     /// A merge destroys a local replica that owns the absorbed keys at a newer epoch.
     EvictNewer = "evict-newer",
@@ -388,17 +404,17 @@ bugs! {
     MergePinned = "merge-pinned",
     /// Prophet merges a shard that is under load.
     MergeBusy = "merge-busy",
-    /// Prophet drops every shard that overlaps a newer one, even if the newer one does not contain its start key.
+    /// Prophet forgets every shard that overlaps a newer one, even if the newer one does not contain its start key.
     DropOverlapped = "drop-overlapped",
-    /// Prophet drops a shard whose start key lies within an older shard.
+    /// Prophet forgets a shard whose start key lies within another shard, even if that other shard has an older epoch.
     DropAnyVersion = "drop-any-version",
     /// Prophet does not tell the replicas of a merged shard that the shard no longer exists.
     ForgetDropped = "forget-dropped",
     /// A range deletion does not stop at a locked key.
     DeleteHeld = "delete-held",
-    /// A read returns a value from a deleted range that has not been swept yet.
+    /// A read returns a value from a deleted range whose rows have not been physically removed yet.
     ReadDeleted = "read-deleted",
-    /// A write sees the old value in a deleted range that has not been swept yet.
+    /// A write sees the old value in a deleted range whose rows have not been physically removed yet.
     WriteOverDeleted = "write-over-deleted",
     /// A range deletion also removes values that were written after it.
     SweepNewer = "sweep-newer",
@@ -416,7 +432,7 @@ bugs! {
     MergeWithoutFloor = "merge-without-floor",
     /// A merge invalidates the watch history of the left shard's own keys.
     MergeRaisesFloors = "merge-raises-floors",
-    /// A replica responds to a watch poll for keys outside its range.
+    /// A replica responds to a watch's request for changes to keys outside its range.
     PollBeyondRange = "poll-beyond-range",
     /// A page of a watch's initial listing reports a later revision than the one at which it was read.
     ListAhead = "list-ahead",
@@ -426,12 +442,13 @@ bugs! {
     SpanGoesBack = "span-goes-back",
     /// A watch accepts changes that do not come after its current revision.
     TakeAnyAnswer = "take-any-answer",
-    /// A watch skips compacted changes without sending a `read-again` event.
+    /// A watch skips compacted changes without sending the `read-again` event that tells the client to list the keys
+    /// again.
     SkipForgotten = "skip-forgotten",
     /// A watch continues after its user has lost the permission to read the keys.
     KeepStreamWithoutRights = "keep-stream-without-rights",
-    /// Deferred rows (flushed, but not in redb's B-tree yet) are not moved into the tree sooner, however many value log
-    /// extents they keep from being freed.
+    /// Deferred rows (flushed, but not in redb's B-tree yet) keep value log extents from being freed. However many
+    /// extents that is, the engine does not move the rows into the tree early.
     DeferForLong = "defer-for-long",
     /// The receiver of a snapshot sends no progress responses until the installation is complete.
     InstallSilently = "install-silently",
@@ -439,18 +456,19 @@ bugs! {
     CountHeadOfLong = "count-head-of-long",
     /// After a restart, rows that earlier flushes moved into redb's B-tree are treated as still waiting to be moved.
     ForgetSlices = "forget-slices",
-    /// After a restart, a row that waits to be moved into redb's B-tree is treated as moved by a flush that preceded
-    /// the row.
+    /// After a restart, a flushed row that is not in redb's B-tree yet is considered moved there by a flush that ran
+    /// before the row was written.
     SliceCoversLater = "slice-covers-later",
     /// A leader does not throttle writes while its flush is falling behind.
     OutrunFlush = "outrun-flush",
-    /// A flush that a commit has to run itself skips value log garbage collection.
+    /// A flush that runs synchronously within a commit skips value log garbage collection.
     CheckpointKeepsGarbage = "checkpoint-keeps-garbage",
     /// A node detects corrupt values but never repairs them.
     NeverRepair = "never-repair",
     /// A node quarantines its corrupt files without checking that the cluster can do without them.
     LeaveWithoutAsking = "leave-without-asking",
-    /// A replica does not roll back a partly applied entry that hit a corrupt value, and then applies the entry again.
+    /// A replica hits a corrupt value in the middle of applying an entry, does not roll back the partial changes, and
+    /// later applies the whole entry again.
     KeepHalfAnEntry = "keep-half-an-entry",
     /// Prophet ignores the latencies that stores report.
     IgnoreSlowStores = "ignore-slow-stores",
@@ -468,14 +486,16 @@ bugs! {
     RemoveNeededVoter = "remove-needed-voter",
     /// Prophet removes a store that a shard needs for a live quorum.
     RemoveNeededStore = "remove-needed-store",
-    /// The store that replaces a draining store on the same node accepts replicas again.
+    /// When a draining store is replaced by an empty one on the same node, the new store accepts replicas instead of
+    /// continuing the drain.
     RefillEndsDrain = "refill-ends-drain",
-    /// A witness replica, which must not apply entries because of a corrupt page, requests a read index, and applies
-    /// entries in order to serve the read.
+    /// A witness (a replica that keeps voting, but must not apply entries because of a corrupt page) serves a read, and
+    /// applies entries in order to do so.
     WitnessServesReads = "witness-serves-reads",
     /// A node that runs on a copied data directory contacts the nodes of the original cluster.
     TalkToCopies = "talk-to-copies",
-    /// A node deletes its quarantined files although a recovery may have lost writes that they contain.
+    /// A node deletes its quarantined files after a recovery from quorum loss, although they may contain writes that
+    /// the recovery lost.
     RemoveFilesAfterRecovery = "remove-files-after-recovery",
     /// A node treats the first I/O error at startup as corruption, and quarantines its files.
     ReadErrorIsDamage = "read-error-is-damage",
@@ -483,7 +503,7 @@ bugs! {
     KeepDamageMark = "keep-damage-mark",
     /// A scrub reports a corrupt block as repaired although the file was not rewritten.
     VerifyPassesDamage = "verify-passes-damage",
-    /// Quarantined files are put back into use although another store has replaced theirs.
+    /// Quarantined files are put back into use although a new store has replaced the store that they belong to.
     TakeBackUnchecked = "take-back-unchecked",
     /// A leader announces that a membership change is committed before it has persisted that itself.
     AnnounceUnsavedChange = "announce-unsaved-change",
@@ -493,30 +513,34 @@ bugs! {
     CandidateCreatesNoVoter = "candidate-creates-no-voter",
     /// A replica that applies a split continues to receive a snapshot from before the split.
     KeepSnapshotOverSplit = "keep-snapshot-over-split",
-    /// A learner that still remembers a leader does not offer its data to a recovery.
+    /// A learner that still remembers a leader does not offer its data for a recovery from quorum loss.
     HideLearnerData = "hide-learner-data",
-    /// A retry through a node that has not learned the user list yet is attributed to a different session.
+    /// A node that has not received the user list yet attributes a retried write to a different client session, so the
+    /// retry is not deduplicated.
     RetryAsOtherUser = "retry-as-other-user",
-    /// A replica that hit a corrupt page resumes applying entries after a restart, instead of becoming a witness.
+    /// A replica that hit a corrupt page resumes applying entries after a restart, instead of becoming a witness (a
+    /// replica that votes but applies nothing).
     WitnessApplies = "witness-applies",
     /// A repair does not search a replica's unapplied entries for a copy of the corrupt value.
     MissCopyInLog = "miss-copy-in-log",
     /// A follower with a full disk spends its last free space on a snapshot that is not nearly empty.
     SnapshotTakesLastSpace = "snapshot-takes-last-space",
-    /// A store with a full disk keeps a quarter of its reserve for a flush, however small the flush would be.
+    /// A store with a full disk assumes that a flush needs a quarter of its disk reserve, however small the flush would
+    /// be.
     OverrateFlush = "overrate-flush",
     /// Value log garbage collection uses up the free space that later deletions need.
     CollectIntoLastSpace = "collect-into-last-space",
     /// A store reports a new peer store as reachable before it has received any message from it.
     TrustUntriedLink = "trust-untried-link",
-    /// The second poll of a health check omits the shards that the first poll did not see.
+    /// A health check queries the nodes twice, and its second round ignores the shards that the first round did not
+    /// see, such as those created by a split.
     LoseTroubleOnSplit = "lose-trouble-on-split",
     /// Prophet's leader rejects an unknown store without confirming its leadership with a quorum.
     RefuseUnconfirmed = "refuse-unconfirmed",
     /// A Prophet member cannot respond to a member that is missing from its own metadata.
     IgnoreUnknownMember = "ignore-unknown-member",
-    /// A new Prophet leader on a node that should not lead transfers leadership back immediately, even to a member that
-    /// is about to be removed.
+    /// A new Prophet leader whose node should avoid leading transfers the leadership away immediately, even to a member
+    /// that is about to be removed.
     HandBackAtOnce = "hand-back-at-once",
     /// Prophet promotes a learner whose store was removed.
     PromoteOnRemovedStore = "promote-on-removed-store",
@@ -533,8 +557,8 @@ bugs! {
     FixedRegistrationTimeout = "fixed-registration-timeout",
     /// A node learns the addresses of a new store only from Prophet, and never requests them from the store itself.
     AskNoAddresses = "ask-no-addresses",
-    /// A leader adds a replica on a store before it has persisted that store's address. The bug also disables fencing,
-    /// which would stop a copied data directory that lacks the address.
+    /// A leader adds a replica on a store before it has persisted that store's address. The bug also disables the check
+    /// for stale copies of data directories, which would otherwise mask it.
     SaveAddressesLate = "save-addresses-late",
     /// The rows that an unfinished snapshot has written to the data table are not marked as garbage on disk.
     KeepUnfinishedRows = "keep-unfinished-rows",
@@ -551,14 +575,16 @@ bugs! {
     /// A follower with a full disk accepts a snapshot that leaves space for just one flush. Soon it can neither flush
     /// nor accept another snapshot.
     SnapshotLeavesOneFlush = "snapshot-leaves-one-flush",
-    /// A node whose store cannot be opened never asks Prophet whether the cluster can do without it, and restarts
-    /// forever.
+    /// A node whose store cannot be opened restarts forever, because it never asks Prophet whether it may quarantine
+    /// its files and rejoin empty.
     RefillNeedsStore = "refill-needs-store",
     /// The router does not refresh a route whose only known replica is unresponsive, so its reads keep waiting there.
     KeepLoneRoute = "keep-lone-route",
-    /// The router does not learn the leader from a list response, so every poll of a watch may go to a removed replica.
+    /// The router does not learn the leader from the response to a watch's initial listing, so the watch may keep
+    /// requesting changes from a removed replica.
     ForgetListingLeader = "forget-listing-leader",
-    /// A node with a corrupt page looks for a copy of a peer's corrupt value only through its own B-tree.
+    /// When a peer requests a copy of a value, a node with a corrupt file searches its B-tree before its value log. It
+    /// can then hit the corrupt page and exit, although it has an intact copy.
     MissCopyBehindDamage = "miss-copy-behind-damage",
     /// A scrub skips the shard at the end of the key space.
     ScrubSkipsLastShard = "scrub-skips-last-shard",
@@ -571,18 +597,22 @@ bugs! {
     /// A node with an empty data directory passes the strict readiness check while shards still have voters on its old
     /// store.
     ReadyBeforeRefill = "ready-before-refill",
-    /// The etcd layer's sequencer, which orders a keyspace's writes, commits without checking that the keyspace's head
-    /// row is unchanged.
+    /// The etcd layer's sequencer (the node that assigns a keyspace's revisions) commits without checking that the
+    /// keyspace's head row, which records the current revision and sequencer, is unchanged.
     EtcdCommitOnAnyHead = "etcd-commit-on-any-head",
-    /// A read in the etcd layer returns the current rows without using the log to correct them to its revision.
+    /// A read in the etcd layer returns the latest rows, without using the change log to roll them back to the read's
+    /// revision.
     EtcdReadWithoutLog = "etcd-read-without-log",
     /// An etcd watch stream reports progress before it has sent the preceding events.
     EtcdProgressEarly = "etcd-progress-early",
-    /// A new sequencer of the etcd layer expires all leases instead of restoring their TTLs.
+    /// A node that takes over as the etcd layer's sequencer (the node that assigns revisions and tracks leases) expires
+    /// all leases instead of restoring their TTLs.
     EtcdExpireAtTakeover = "etcd-expire-at-takeover",
-    /// A sequencer of the etcd layer confirms a lease keep-alive although the head row shows that it has been replaced.
+    /// The etcd layer's sequencer (the node that assigns revisions and tracks leases) confirms a lease keep-alive
+    /// although another node has taken over that role.
     EtcdConfirmAfterTakeover = "etcd-confirm-after-takeover",
-    /// The etcd layer's key range is reserved although a client has written to it since it was found empty.
+    /// The key range at the end of the key space is reserved for the etcd layer although a client has written to it
+    /// since it was found empty.
     ReserveWithoutLock = "reserve-without-lock",
     /// A store adds a replica although it failed to persist the address of that replica's store.
     AddWithoutAddress = "add-without-address",

@@ -33,7 +33,8 @@ pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
     IS_ANY_PLANTED.fetch_or(bug.is_some(), Ordering::Relaxed);
     match bug {
-        // Draw the hash keys now, from the host. The standard library draws them only once per thread.
+        // Make the standard library seed its hash tables now, from the host's randomness, before the simulator
+        // intercepts `getrandom`. It draws that seed only once per thread.
         Some(Bug::LeakHashOrder) => drop(RandomState::new()),
         Some(Bug::LeakClock) => PLANTED_AT.set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()),
         _ => {}

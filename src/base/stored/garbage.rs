@@ -3,7 +3,9 @@
 
 use crate::types::{ReplicaId, ShardId};
 
+/// The reserved replica id that encodes [`GarbageOrigin::Spared`].
 const SPARED: ReplicaId = ReplicaId(u64::MAX);
+/// The reserved replica id that encodes [`GarbageOrigin::UnfinishedSnapshot`].
 const UNFINISHED: ReplicaId = ReplicaId(u64::MAX - 1);
 
 /// The origin of a shard's garbage rows. The variants are declared in the order of their encoded keys.
@@ -13,8 +15,9 @@ pub enum GarbageOrigin {
     Replica(ReplicaId),
     /// An incoming raft snapshot is writing the rows in place, or was doing so until it was aborted.
     UnfinishedSnapshot,
-    /// The rows lost their owner, for example when their replica skipped a split, and do not reserve their key range.
-    /// The rows are left to the store's sweep of all unowned keys, which waits for a grace period after a restart.
+    /// The rows belong to no replica any more, for example because their replica missed a split by installing a
+    /// snapshot. They do not block new replicas in their key range. They are deleted by the store's cleanup of all
+    /// unowned keys, which waits for a grace period after a restart.
     Spared,
 }
 

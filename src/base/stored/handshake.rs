@@ -6,9 +6,12 @@ use crate::{
     wire::{Body, Request, Response},
 };
 
-/// The bit that marks the call id of a challenge; see [`challenge_call_id`]. A node numbers its real calls from 1.
+/// The bit that distinguishes the call id of a handshake challenge ([`challenge_call_id`]) from those of real RPCs,
+/// which a node numbers from 1.
 const CHALLENGE_BIT: u64 = 1 << 63;
+/// The reserved call id that marks a response as a [`HandshakeMessage::Proof`].
 const PROOF: CallId = CallId(u64::MAX);
+/// The reserved call id that marks a response as a [`HandshakeMessage::RequestChallenge`].
 const REQUEST_CHALLENGE: CallId = CallId(u64::MAX - 1);
 
 /// A message of the fencing handshake, in which a node proves that its data directory is not a stale copy.
@@ -16,7 +19,7 @@ const REQUEST_CHALLENGE: CallId = CallId(u64::MAX - 1);
 pub enum HandshakeMessage {
     /// The sender requests a [`Self::Challenge`], to be sent as the response to this call.
     RequestChallenge(CallId),
-    /// Challenges the receiver with the latest version of its data directory that the sender remembers.
+    /// Asks the receiver to prove that its data directory contains the latest version of it that the sender has seen.
     Challenge {
         /// The remembered version of the receiver's data directory, or `None` if the sender has none.
         version: Option<DataDirVersion>,
@@ -52,8 +55,9 @@ impl HandshakeMessage {
     }
 }
 
-/// Returns the call id for a challenge to `node`. The id identifies the intended data directory, because a reply over a
-/// dialed connection reaches whoever has the address by then, which may be the same node with a new directory.
+/// Returns the call id for a handshake challenge to the data directory `node`. The id identifies that directory,
+/// because the challenge may reach a different one: the node at the dialed address may have restarted with a new
+/// directory.
 pub fn challenge_call_id(node: NodeToken) -> CallId {
     // Clear the token's two highest bits, so that the id never collides with `PROOF` or `REQUEST_CHALLENGE`.
     CallId(CHALLENGE_BIT | (node.0 & (u64::MAX >> 2)))

@@ -10,8 +10,8 @@ use crate::{
     wire::{HealthNote, HealthReport, StoreHealthReport},
 };
 
-/// The topic string under which each note is encoded. Released builds treat an unknown topic as an address that belongs
-/// to no node, and ignore it.
+/// The string under which each kind of note is encoded, as a fake entry in the report's list of unreachable addresses.
+/// Released builds treat an unknown string as an address that belongs to no node, and ignore it.
 const TOPICS: [(HealthNote, &str); 12] = [
     (HealthNote::ProtectedMode, "public addresses"),
     (HealthNote::VolatileData, "a lasting folder"),
@@ -27,7 +27,8 @@ const TOPICS: [(HealthNote, &str); 12] = [
     (HealthNote::RestorePending, "a decided restore"),
 ];
 
-/// The fixed text of the protected-mode note. Released builds compare the text as well as the topic.
+/// The fixed text of [`HealthNote::ProtectedMode`]. Released builds recognize the note only if it has exactly this
+/// text.
 const PROTECTED_MODE: &str = "protected mode";
 
 impl ReleasedEncoding for HealthReport {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{DataDirVersion, Incarnation, NodeToken};
 
+/// The reserved token under which [`SavedVersions::refusal`] is stored among the versions of the peers.
 const REFUSAL: NodeToken = NodeToken::NONE;
 
 type Form = BTreeMap<NodeToken, DataDirVersion>;
@@ -15,19 +16,21 @@ type Form = BTreeMap<NodeToken, DataDirVersion>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Form", into = "Form")]
 pub struct SavedVersions {
-    /// The latest version at which each other data directory took part in the cluster.
+    /// For each peer's data directory, the latest version (run of the node and number of write batches) that this node
+    /// has seen.
     pub data_dirs: BTreeMap<NodeToken, DataDirVersion>,
-    /// The reason why this node's own data directory is fenced, if it is.
+    /// The reason why this node's own data directory is fenced (barred from the cluster), if it is.
     pub refusal: Option<SavedRefusal>,
 }
 
 /// The persisted reason why a data directory is fenced, and must not take part in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SavedRefusal {
-    /// The directory is a stale copy, which lacks batches written by this incarnation.
+    /// The directory is a stale copy: it lacks write batches that this incarnation (one run of the node) wrote to the
+    /// original.
     StaleCopy(Incarnation),
-    /// The directory's store was removed or abandoned. Holds the incarnation that was notified, which is `None` if
-    /// release 0.1.5 wrote the row.
+    /// The directory's store was removed or abandoned. Holds the incarnation (the run of the node) that learned of it,
+    /// which is `None` if release 0.1.5 wrote the row.
     StoreRemoved(Option<Incarnation>),
 }
 

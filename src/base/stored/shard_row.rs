@@ -26,8 +26,12 @@ impl<T> TrailingField for Option<T> {
 pub struct ShardRow<First, Tail, Sessions, SessionTable, Replays, ReplayTable> {
     /// The fields that the row had in the first release.
     pub first: First,
+    /// The shard's replicated clock, which measures TTLs, in milliseconds.
     pub time: u64,
+    /// The transaction number up to which the shard rejects new primary locks, so that aborted transactions stay
+    /// aborted.
     pub fence: u64,
+    /// The shard's state for merges and range deletions.
     pub tail: Tail,
     pub sessions: Sessions,
     pub packed_sessions: SessionTable,

@@ -14,12 +14,14 @@ use crate::{
 };
 
 const MARKER_PREFIX: &[u8] = b"\xff";
-/// The prefix of the marker grant for a keyspace, followed by the keyspace's name.
+/// The reserved prefix of the pseudo-grant that encodes a user's etcd keyspace. The keyspace's name follows.
 const KEYSPACE: &[u8] = b"\xffkeyspace:";
+/// The reserved prefix of the pseudo-grant that encodes the permission to take backups.
 const BACKUP: &[u8] = b"\xffbackup";
-/// The prefix of the marker grant for an old token, followed by the token's hash and its expiry in milliseconds.
+/// The reserved prefix of the pseudo-grant that encodes a rotated token that is still valid. The token's hash and its
+/// expiry in milliseconds follow.
 const OLD_TOKEN: &[u8] = b"\xffold-token:";
-/// The marker grant that comes last if the user has tagged fields.
+/// The reserved prefix of a final pseudo-grant, which signals that the user's tagged fields follow.
 const FIELDS_FOLLOW: &[u8] = b"\xfffields";
 
 fn marker_grant(parts: &[&[u8]]) -> Grant {
@@ -61,15 +63,16 @@ impl User {
         backup.into_iter().chain(keyspace).chain(old_tokens)
     }
 
-    /// Returns the position of each of [`Self::marker_grants`] within the encoded `grants`. The result is empty if the
-    /// markers come last and in their default order.
+    /// Returns the position of each pseudo-grant of [`Self::marker_grants`] within the encoded `grants`. The result is
+    /// empty if the pseudo-grants come last and in their default order.
     fn find_marker_positions(&self, grants: &[Grant]) -> Vec<usize> {
         let places: Vec<_> =
             self.marker_grants().filter_map(|mark| grants.iter().position(|grant| *grant == mark)).collect();
         if places.iter().copied().eq(self.grants.len()..grants.len()) { Vec::new() } else { places }
     }
 
-    /// Returns the grants as the released encoding lists them, with the markers inserted at their positions.
+    /// Returns the grants as the released encoding lists them: the real grants, with the pseudo-grants that encode
+    /// other fields inserted at their recorded positions.
     fn released_grants(&self) -> Vec<Grant> {
         let place = |nth: usize| self.marker_positions.get(nth).copied().unwrap_or(usize::MAX);
         let mut marks: Vec<_> = self.marker_grants().enumerate().map(|(nth, mark)| (place(nth), mark)).collect();

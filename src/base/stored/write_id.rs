@@ -16,15 +16,17 @@ use crate::{
 
 /// The sentinel for an id within a client session. The real hash and the position in the session follow.
 const SESSION_FOLLOWS: [u8; 16] = [0xff; 16];
-/// The sentinel for an id that [keeps results](WriteId::keeping_results).
+/// The sentinel hash that introduces an id for which the shard [stores the transaction's
+/// results](WriteId::keeping_results) for retries.
 const KEEPS_RESULTS: [u8; 16] = [0xfe; 16];
 /// The sentinel for an `Idempotency-Key` that is [scoped to a user](WriteId::scoped_to_user).
 const USER_FOLLOWS: [u8; 16] = [0xfd; 16];
-/// The sentinel for an `Idempotency-Key` that [may spill](WriteId::spilling) from the key's row into a bucket.
+/// The sentinel hash that introduces an `Idempotency-Key` that [may be stored in an overflow row](WriteId::spilling)
+/// when the written key's own row holds too many ids.
 const MAY_SPILL: [u8; 16] = [0xfc; 16];
 /// The reserved write hash that encodes [`RecentWrite::Spill`].
 const SPILLED: [u8; 16] = [0xfb; 16];
-/// The sentinel for an id that has tagged fields.
+/// The sentinel hash that introduces a write id with tagged fields.
 const FIELDS_FOLLOW: [u8; 16] = [0xfa; 16];
 
 impl WriteId {

@@ -53,13 +53,13 @@ impl Epoch {
     }
 
     /// Returns whether any of the shard's keys went through a recovery from quorum loss. Both counters are checked,
-    /// because a merge only carries over `version`.
+    /// because a merge inherits only the `version` of the absorbed shard, not its `conf_ver`.
     pub fn follows_quorum_loss(self) -> bool {
         self.conf_ver.max(self.version) >> QUORUM_LOSS_SHIFT > 0
     }
 
-    /// Returns whether the rows of a shard at this epoch supersede the rows that the same keys had at the epoch
-    /// `older`. A shard that was recovered from quorum loss supersedes all such rows, regardless of its version.
+    /// Returns whether a shard at this epoch has data at least as new as a replica of the same keys at the epoch
+    /// `older`. A shard that was recovered from quorum loss always counts as newer, regardless of its version.
     #[doc(hidden)]
     pub fn supersedes_rows_of(self, older: Epoch) -> bool {
         self.version >= older.version || self.follows_quorum_loss()

@@ -58,7 +58,7 @@ id!(
 );
 id!(
     /// Identifies a data directory. The token is picked at random when the directory is created, and survives restarts.
-    /// A copy of the directory has the same token, but a lower [`Incarnation`].
+    /// A copy of the directory has the same token, but a lower start counter in its [`Incarnation`].
     NodeToken,
     "node-"
 );
@@ -74,19 +74,19 @@ id!(
 #[serde(transparent)]
 pub struct Incarnation(pub u64);
 
-/// A version of a data directory: an incarnation, and the number of batches committed to all its files. Other nodes
-/// remember the latest durable version that they have seen. The directory itself records the version at which each
-/// incarnation started.
+/// A position in the history of a data directory: the incarnation (one run of the node), and the number of write
+/// batches committed to all its files. Other nodes remember the latest durable version that they have seen, to detect
+/// stale copies. The directory itself records the version at which each incarnation started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DataDirVersion {
-    /// The incarnation of the node that wrote this version.
+    /// The run of the node that wrote this version.
     pub incarnation: Incarnation,
     /// The number of batches committed to all files of the data directory.
     pub batch: u64,
 }
 
 id!(
-    /// Identifies an RPC between nodes. The id is unique within one incarnation of the calling node.
+    /// Identifies an RPC between nodes. The id is unique within one run of the calling node.
     CallId,
     "call-"
 );

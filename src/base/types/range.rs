@@ -84,8 +84,8 @@ impl KeyRange {
         !end.is_empty() && self.contains(end)
     }
 
-    /// Subtracts the ranges in `held` from this range, and returns the remaining parts in ascending order. The ranges
-    /// in `held` may overlap.
+    /// Subtracts the ranges in `removed` from this range, and returns the remaining parts in ascending order. The
+    /// ranges in `removed` may overlap.
     pub fn subtract(&self, mut held: Vec<KeyRange>) -> Vec<KeyRange> {
         held.retain(|range| range.overlaps(self));
         held.sort_by(|a, b| a.start.cmp(&b.start));

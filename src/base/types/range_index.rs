@@ -22,7 +22,7 @@ pub struct WatchedRange<W> {
 pub struct RangeIndex<W> {
     /// The watched ranges, by the longest prefix that all keys of a range share (its stem).
     by_stem: BTreeMap<Vec<u8>, Vec<WatchedRange<W>>>,
-    /// The number of stems of each length, so that a lookup only tries prefix lengths that exist.
+    /// The number of prefixes of each length in `by_stem`, so that a lookup only tries prefix lengths that exist.
     stem_lengths: BTreeMap<usize, usize>,
 }
 
@@ -81,7 +81,8 @@ impl<W> RangeIndex<W> {
 /// Returns the longest prefix that all keys in `range` share.
 fn stem(range: &KeyRange) -> &[u8] {
     let shared = range.start.iter().zip(&range.end).take_while(|(one, other)| one == other).count();
-    // The end of a prefix range differs from the prefix in its last byte, so the stem may be one byte longer.
+    // The range of all keys with the prefix `ab` is `[ab, ac)`. Its bounds share only `a`, so also try a prefix that is
+    // one byte longer.
     let longer = range.start.get(..=shared).filter(|prefix| KeyRange::of_prefix(prefix).covers(range));
     longer.unwrap_or(&range.start[..shared])
 }

@@ -1,4 +1,5 @@
-//! Deterministic random numbers. State machines receive a generator as an argument, and only an `Env` creates one.
+//! Deterministic random numbers. State machines receive a generator as an argument, and only the `Platform` creates
+//! one.
 
 use std::time::Duration;
 

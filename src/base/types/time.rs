@@ -6,8 +6,7 @@ use std::{
     time::Duration,
 };
 
-/// A point on a node's monotonic clock, in nanoseconds. Instants are only comparable within one incarnation of one
-/// node.
+/// A point on a node's monotonic clock, in nanoseconds. Instants are only comparable within one run of one node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct Instant(pub u64);
 

@@ -129,8 +129,8 @@ pub enum TraceEvent {
         replica: ReplicaId,
         /// The new descriptor.
         shard: Shard,
-        /// The voters according to raft-rs, or `None` if the membership changed again in the same turn of the store's
-        /// event loop.
+        /// The voters according to raft-rs, or `None` if the membership changed again in the same ready cycle of the
+        /// store.
         voters: Option<Vec<ReplicaId>>,
     },
     /// A leader proposed a split of its shard.
@@ -200,7 +200,8 @@ pub enum TraceEvent {
         /// The cluster version that the request requires.
         version: ClusterVersion,
     },
-    /// A decision that is described by a line in the trace, such as a new Prophet operator or a store's registration.
+    /// A decision, such as a new Prophet operator or a store's registration, with a description for the simulator's
+    /// trace.
     Decision(DecisionKind, String),
     /// A disk operation of the storage engine.
     Disk(DiskEvent),
@@ -291,19 +292,21 @@ pub enum TraceEvent {
     },
     /// Prophet acknowledged an administrator's command.
     PolicyDecided {
-        /// Every [policy](crate::wire::Policy) with this version stamp or a higher one reflects the command.
+        /// A version of Prophet's [policy](crate::wire::Policy) (its users, settings and drains). Every policy with
+        /// this version or a higher one reflects the command.
         stamp: u64,
     },
     /// A node has persisted a [policy](crate::wire::Policy) from Prophet, which holds the users, settings and drains.
     PolicyPersisted {
-        /// The stamp of the policy. A policy with a higher stamp is never older.
+        /// The version of the policy. A policy with a higher version is never older.
         stamp: u64,
     },
-    /// A node has persisted its fencing state, which is what it knows about all data directories.
+    /// A node has persisted its fencing state: what it knows about each peer's data directory, in order to detect stale
+    /// copies.
     FencingPersisted {
-        /// The node's own incarnation.
+        /// The node's own incarnation, which identifies its current run.
         own: Incarnation,
-        /// The latest incarnation that the node has admitted for each other data directory.
+        /// For each peer's data directory, the latest run of that peer from which the node has accepted messages.
         admitted: Vec<Incarnation>,
         /// The stores that the node knows to have permanently left the cluster.
         gone: Vec<StoreId>,
@@ -365,7 +368,7 @@ pub struct RowChange {
     pub key: Bytes,
     /// The epoch of the key's shard.
     pub epoch: Epoch,
-    /// The time on the shard's clock.
+    /// The time of the change on the shard's replicated clock, which measures TTLs, in milliseconds.
     pub time: u64,
     /// The kind of command that made the change.
     pub cause: ChangeCause,
@@ -395,7 +398,8 @@ pub enum DecisionKind {
 /// The kind of command that changed a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ChangeCause {
-    /// A non-transactional write. If its condition fails, the row only records the write's id.
+    /// A non-transactional write. If its condition fails, the value is unchanged, and the row only records the write's
+    /// id to deduplicate retries.
     Write {
         /// The id by which retries of the write are deduplicated, if it has one.
         id: Option<[u8; 16]>,
@@ -408,7 +412,7 @@ pub enum ChangeCause {
     Lock,
     /// A transaction changed the value, and released its lock on the key if it held one.
     Transaction {
-        /// The write id that the key records for the transaction, if any.
+        /// The id that the key's row records in order to deduplicate retries of the transaction, if any.
         id: Option<[u8; 16]>,
     },
     /// The physical removal of a value that has been invisible since a [`TraceEvent::RangeDeleted`].
@@ -432,8 +436,8 @@ pub struct RowState {
 }
 
 impl TraceEvent {
-    /// Returns whether the event takes effect before the store commits the write batch of the current event-loop turn.
-    /// Messages that are sent ahead of the commit can already reveal such an event.
+    /// Returns whether the event takes effect before the store commits the write batch of the current ready cycle.
+    /// Messages that are sent ahead of the commit can already reveal its effect to other nodes.
     pub fn precedes_commit(&self) -> bool {
         matches!(
             self,
@@ -476,11 +480,11 @@ impl TraceEvent {
 pub enum StaleMessage {
     /// A request for a different version of the shard's key range. The rejection carries the current routes.
     OutdatedRoute,
-    /// A request that was already received, or that comes from an earlier incarnation of its sender. It is dropped.
+    /// A request that was already received, or that was sent before its sender restarted. It is dropped.
     Duplicate,
     /// A request whose sender has already timed out. It is rejected.
     Late,
-    /// An order from Prophet that refers to an older membership. It is ignored.
+    /// An operator step from Prophet that was based on an older membership of the shard. It is ignored.
     OutdatedOrder,
     /// A message from a removed replica. The sender is notified of its removal.
     Removed,

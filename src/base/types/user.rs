@@ -23,16 +23,17 @@ pub struct User {
     /// Whether the user was granted the permission to take backups. A backup exposes all keys and the cluster's state,
     /// so such a user may also read those directly. Administrators do not need this permission.
     pub may_back_up: bool,
-    /// The etcd keyspace that was assigned to the user in place of its own, if any.
+    /// The name of the etcd keyspace that an administrator assigned to the user. With `None`, the user has a keyspace
+    /// of its own.
     pub keyspace: Option<String>,
     /// The tokens that recent rotations have replaced. Some of them may have expired.
     pub old_tokens: Vec<OldToken>,
     /// The positions at which the released row format stores `may_back_up`, `keyspace` and `old_tokens` among the
     /// grants. Only used to convert to that format, and empty for a new user.
     pub marker_positions: Vec<usize>,
-    /// Whether the user's grants also restrict which keys it may use in [`Self::keyspace`]. Only set from
-    /// [`super::ClusterVersion::SAFE_DEFAULTS`] on, since the prefixes of users created earlier are unrelated to their
-    /// etcd keys.
+    /// Whether the key prefixes in `grants` also restrict the user's etcd keys in [`Self::keyspace`]. Only set from
+    /// cluster version [`super::ClusterVersion::SAFE_DEFAULTS`] on, since the prefixes of users created earlier are
+    /// unrelated to their etcd keys.
     pub prefixes_apply: bool,
 }
 

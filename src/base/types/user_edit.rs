@@ -57,7 +57,8 @@ impl User {
         let mut kept = Vec::new();
         for OldToken { hash, expires_at } in self.old_tokens.iter().copied().chain([replaced]) {
             let end = expires_at.min(last_end);
-            // A retried command finds its new token already in place, which must not become an old token.
+            // Skip the new token itself. If the rotation is retried, that token is already the current one, and must
+            // not be listed as old.
             if end > now && hash != token_hash {
                 // Truncate to milliseconds as the stored row does, so that a Prophet member that has reloaded the row
                 // handles the next rotation identically.
@@ -87,7 +88,8 @@ impl User {
     }
 
     fn revoke(&mut self, Rights { role, grants, may_back_up }: &Rights) -> Result<(), String> {
-        // Reject a permission that the user lacks: a typo must not look like success while the real one remains.
+        // Fail if the user lacks a permission to be revoked. Otherwise a typo would look like success, while the user
+        // keeps the permission that was meant.
         let lacks = |right: &str| {
             Err(format!("{} was not given {right}; `matrixkv ctl user list` shows its rights", self.name))
         };

@@ -29,13 +29,13 @@ impl Activity {
     pub const IDLE_MAX: usize = 1024;
 }
 
-/// Prophet's order to a shard's leader to split or merge the shard. The order is ignored if the version of the shard's
+/// Prophet's instruction to a shard's leader to split or merge the shard. It is ignored if the version of the shard's
 /// range has changed in the meantime.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BoundaryOrder {
     /// The shard to split or merge.
     pub shard: ShardId,
-    /// The version of the shard's range on which Prophet based the order.
+    /// The version of the shard's range on which Prophet based its decision.
     pub version: u64,
     /// The key at which to split the shard, or `None` to merge the shard into its left neighbour.
     pub split_key: Option<Bytes>,

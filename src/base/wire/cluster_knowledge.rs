@@ -14,8 +14,8 @@ use crate::{
 /// The decisions of administrators, which Prophet cannot rebuild from heartbeats. Every node therefore persists a copy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Policy {
-    /// The version of the policy: the value of Prophet's id counter at the time. Each change consumes an id, so a
-    /// policy with a higher stamp is never older.
+    /// The version of the policy, which is the value of Prophet's id counter when the policy was read. Each change of
+    /// the policy allocates an id, so a policy with a higher version is never older.
     pub stamp: u64,
     /// All users, sorted by name.
     pub users: Vec<User>,
@@ -36,7 +36,7 @@ pub struct ClusterKnowledge {
     pub members: Vec<MemberInfo>,
     /// The highest known cluster version.
     pub version: ClusterVersion,
-    /// The newest known policy, or `None` if none of the nodes has one yet.
+    /// The newest known users, settings and drains, or `None` if none of the nodes has received them yet.
     pub policy: Option<Policy>,
 }
 
@@ -60,7 +60,8 @@ impl ClusterKnowledge {
         }
         self.version = self.version.max(other.version);
         self.shards = newest_descriptors(self.shards.iter().chain(&other.shards)).into_iter().cloned().collect();
-        // Order records by age. A store never leaves the removed state, and leaves the lost state only to be removed.
+        // Sort the records so that the newest one of each store comes last and wins. A store's state only moves from
+        // live to lost to removed, and within one state a later run of the node is newer.
         let age = |store: &StoreInfo| (store.state == StoreState::Removed, store.state.is_gone(), store.incarnation);
         let mut all: Vec<_> = std::mem::take(&mut self.stores).into_iter().chain(other.stores).collect();
         all.sort_by_key(age);
@@ -76,6 +77,6 @@ pub struct Inventory {
     pub store: StoreId,
     /// The shard descriptors of the store's replicas that have data.
     pub replicas: Vec<Shard>,
-    /// The remaining cluster metadata that the node has learned.
+    /// The cluster metadata that the node has learned from Prophet and its peers.
     pub knowledge: ClusterKnowledge,
 }

@@ -40,11 +40,10 @@ impl From<DeserializerError<UnexpectedEnd, Infallible>> for CodecError {
     }
 }
 
-/// Encodes `value` with the version byte. Cannot fail, because our types contain neither third-party maps nor unbounded
-/// recursion.
+/// Encodes `value` with the version byte. Cannot fail, because postcard can serialize all of our message and row types.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    // Computing the size first is cheaper than growing the vector, and `Bytes` can take over a vector without spare
-    // capacity as it is.
+    // Allocate the exact size. Computing it is cheaper than growing the vector, and a vector without spare capacity
+    // converts to `Bytes` without another allocation.
     let mut bytes = Vec::with_capacity(1 + encoded_bytes(value));
     encode_into(value, &mut bytes);
     bytes

@@ -9,7 +9,7 @@ use crate::types::StoreId;
 /// The reason why a node is slow. CPU comes first, because a CPU-starved node also measures a slow disk and network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SlowCause {
-    /// The node's timers and the turns of its event loop run late.
+    /// The node's timers and ready cycles run late.
     Cpu,
     /// The node's disk syncs are slow.
     Disk,
@@ -54,8 +54,8 @@ impl NodeCondition {
     /// A node is slow if one of its delays is this many times the usual delay of its peers.
     pub const SLOW_FACTOR: u32 = 4;
 
-    /// Returns whether Prophet needs this report to assess this node or to compare others with it. Prophet assumes that
-    /// a node without a report is fast.
+    /// Returns whether the node should send these measurements to Prophet: it has a corrupt file, or a delay is high
+    /// enough to matter when nodes are compared. Prophet assumes that a node without a report is fast.
     pub fn should_report(&self) -> bool {
         let counts = |(cause, delay): (SlowCause, Duration)| delay > cause.min_delay() / Self::SLOW_FACTOR;
         self.has_corrupt_file || SlowCause::ALL.into_iter().zip(self.delays).any(counts)
@@ -69,7 +69,8 @@ pub struct SlowStore {
     pub store: StoreId,
     /// The resource that is slow.
     pub cause: SlowCause,
-    /// The store's delay and the median delay of its peers, as of the last time that the delay was too long.
+    /// The store's latency and the median latency of its peers, from the last measurement in which the store was too
+    /// slow.
     pub delays: (Duration, Duration),
     /// The time since Prophet marked the store as slow.
     pub slow_for: Duration,

@@ -15,7 +15,7 @@ pub struct Confirmation {
     pub to: ReplicaId,
     /// The raft term of the requesting replica.
     pub term: u64,
-    /// Uniquely identifies the confirmation round: the requesting node's incarnation and its round counter.
+    /// Uniquely identifies the confirmation round: the current run of the requesting node, and its round counter.
     pub round: (Incarnation, u64),
     /// The kind of request or response.
     pub step: ConfirmStep,
@@ -34,7 +34,8 @@ pub enum ConfirmStep {
     ReadIndex {
         /// The log index that the follower must apply before serving the reads.
         index: u64,
-        /// The shard's time in milliseconds, or zero if it has none.
+        /// The time on the shard's replicated clock, which measures TTLs, in milliseconds. Zero if the shard has not
+        /// started that clock.
         time: u64,
     },
     /// The request is rejected, so the reads must fall back to raft's own read index protocol.

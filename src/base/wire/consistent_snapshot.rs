@@ -16,8 +16,8 @@ use crate::types::{Incarnation, KeyRange, Order, ShardId, StoreId};
 pub struct ConsistentSnapshotId(pub u64);
 
 impl ConsistentSnapshotId {
-    /// Mask for the bits that hold the hash of the owner. The hash needs no secret, because an id with a different hash
-    /// refers to a different snapshot.
+    /// Mask for the bits that hold the hash of the owner's name. The hash needs no secret key: a user who replaces it
+    /// with the hash of their own name gets a different id, which does not refer to this snapshot.
     const OWNER_MASK: u64 = (1 << 24) - 1;
 
     /// Creates the id of a new consistent snapshot owned by `user`.
@@ -51,13 +51,14 @@ impl FromStr for ConsistentSnapshotId {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConsistentSnapshotStep {
     /// Pauses writes for at most the given duration. The store pins a read view once its raft logs are applied, or
-    /// after half of the duration. A store holds a limited number of snapshots, and reserves the last slot for an
-    /// administrator, for whom the flag is set.
+    /// after half of the duration. The flag is set if the requester is an administrator, for whom a store reserves the
+    /// last of its limited snapshot slots.
     Pause(Duration, bool),
     /// Resumes writes, and confirms leadership of the shards whose logs have not changed since the view was pinned.
     /// These shards become the store's parts of the snapshot.
     Resume,
-    /// Requests the key ranges of the store's parts of the snapshot again.
+    /// Requests the key ranges of the shards that the store contributes to the snapshot, which [`Self::Resume`] has
+    /// already returned once.
     ShardViews,
     /// Reads a page of rows in ascending order from the shard that contains the start of the range.
     Page {
@@ -68,7 +69,7 @@ pub enum ConsistentSnapshotStep {
         /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
     },
-    /// Reads the effects stored in this transaction's primary lock.
+    /// Reads the committed writes that are stored in this transaction's primary lock.
     Effects(LockOwner),
     /// Resumes writes and releases the pinned view.
     Release,
@@ -83,7 +84,7 @@ pub enum ConsistentSnapshotStep {
         bytes_max: u32,
     },
     /// Requests the revision and the locked keys of each of the store's shards in the snapshot. The store also starts
-    /// to retain the keys of all later changes.
+    /// to record which keys change afterwards, for a continuous backup.
     Revisions,
     /// Lists the keys of one shard that changed between a revision and the snapshot.
     ChangedKeys {
@@ -102,14 +103,15 @@ pub enum ConsistentSnapshotStep {
         /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
     },
-    /// Announces a shared snapshot, and requests the time until the store would accept [`Self::PauseShared`]. The store
-    /// then redirects other snapshots to the shared one. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Announces a snapshot that the scans of all nodes will share, and asks how long it is until the store would
+    /// accept [`Self::PauseShared`]. From then on, the store tells other requesters to copy the shared snapshot instead
+    /// of pausing writes. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AnnounceShared,
-    /// Pauses writes for a snapshot that is shared by the scans of all nodes. A store reserves a slot for such
-    /// snapshots. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Pauses writes for a snapshot that is shared by the scans of all nodes. A store holds a limited number of
+    /// snapshots, and reserves one slot for a shared one. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     PauseShared(Duration),
-    /// Creates this snapshot from the pinned view and the shards of a shared snapshot, without pausing writes. Requires
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Creates this snapshot as a copy of one that the scans of all nodes share, reusing its pinned read view without
+    /// pausing writes again. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     Copy {
         /// The shared snapshot to copy.
         shared: ConsistentSnapshotId,
@@ -143,7 +145,7 @@ impl ConsistentSnapshotStep {
 /// A store's response to a [`ConsistentSnapshotStep`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConsistentSnapshotReply {
-    /// The store has pinned its view and paused its writes.
+    /// The store has paused its writes and pinned a read view of its data.
     Paused,
     /// The key ranges of the shards that the store contributes to the snapshot.
     ShardViews(Vec<KeyRange>),
@@ -165,9 +167,9 @@ pub enum ConsistentSnapshotReply {
     /// Response to [`ConsistentSnapshotStep::AnnounceShared`]: how long to wait before retrying, or zero if the store
     /// is ready to pause.
     RetryAfter(Duration),
-    /// Response to [`ConsistentSnapshotStep::Pause`]: all pauses are currently reserved for shared snapshots, so this
-    /// snapshot must be a [`ConsistentSnapshotStep::Copy`] of the next shared one. Sent only by a store that has
-    /// received [`ConsistentSnapshotStep::AnnounceShared`].
+    /// Response to [`ConsistentSnapshotStep::Pause`]: the store currently pauses writes only for snapshots that the
+    /// scans of all nodes share, so this snapshot must be a [`ConsistentSnapshotStep::Copy`] of the next shared one.
+    /// Sent only by a store that has received [`ConsistentSnapshotStep::AnnounceShared`].
     UseShared,
     /// A [`Self::Page`] together with its [`ConsistentSnapshotPage::stamp`]. Shards have a timestamp only from
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so an older build never receives this variant or
@@ -177,7 +179,8 @@ pub enum ConsistentSnapshotReply {
     StampedRevisions(StoreId, Incarnation, Vec<ShardViewRevision>, Vec<ShardViewTime>),
 }
 
-/// A shared consistent snapshot. The snapshot was started after the node requested it, and the node must release it.
+/// A consistent snapshot that the scans of several nodes share. It was started after the receiving node requested it,
+/// so reading it is linearizable. That node must release it when done.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedSnapshot {
     /// The id of the snapshot.
@@ -192,22 +195,23 @@ pub struct SharedSnapshot {
 pub struct ShardViewRevision {
     /// The shard's key range.
     pub range: KeyRange,
-    /// The shard's revision in the pinned view.
+    /// The shard's revision at the moment of the snapshot.
     pub revision: u64,
-    /// The keys that are locked by a transaction. If the transaction commits in another shard, these keys change
-    /// without a new revision in this one.
+    /// The keys that are locked by a transaction. They can change without a new revision in this shard, because the
+    /// transaction may commit through its primary lock in another shard.
     pub locked: Vec<Bytes>,
     /// If `locked` may be incomplete, the key from which [`ConsistentSnapshotStep::LockedKeys`] should look for further
     /// locks.
     pub more_locks_from: Option<Bytes>,
 }
 
-/// The time of one shard in a consistent snapshot. A continuous backup uses it to age the TTLs of unchanged keys.
+/// The reading of one shard's TTL clock in a consistent snapshot. A continuous backup uses it to compute the remaining
+/// TTLs of keys that have not changed since an earlier snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardViewTime {
     /// The shard that the times belong to.
     pub shard: ShardId,
-    /// The shard's time in the pinned view, in milliseconds.
+    /// The time on the shard's replicated clock, which measures TTLs, at the moment of the snapshot, in milliseconds.
     pub time: u64,
     /// The Unix time in milliseconds from which the shard's remaining TTLs count, as in
     /// [`ConsistentSnapshotPage::stamp`].

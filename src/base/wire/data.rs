@@ -31,15 +31,16 @@ pub enum Op {
         /// range. If the range extends beyond that shard, the response is [`RangeReply::Next`] with the shard's end
         /// key.
         order: Order,
-        /// Whether to return a page of rows or keys as [`RangeReply::Part`], which can later be checked for changes.
-        /// Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+        /// Whether to return the page as [`RangeReply::Part`], which includes its revision. A scan over several pages
+        /// uses that to verify later that the page has not changed. Requires
+        /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
         is_part: bool,
     },
     /// Reads all rows of a shard from a key onwards, page by page. All pages show the state as of the first page.
     Export {
         /// The first key of the page.
         from: Bytes,
-        /// The view returned with the previous page, or `None` for the first page.
+        /// The id of the pinned read view, as returned with the previous page, or `None` for the first page.
         view: Option<HeldView>,
         /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
@@ -84,7 +85,7 @@ impl ScanDetail {
 }
 
 /// A value with its TTL, as returned by a [`ScanDetail::Timed`] scan. The struct is encoded into the row's value, so
-/// that these rows can be joined and checked like any others.
+/// that pages of such rows can be combined and verified by the same code as pages of plain values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimedValue {
     /// The key's value.
@@ -134,7 +135,7 @@ impl Op {
         }
     }
 
-    /// Returns the store that holds the pinned view, if the operation continues an export.
+    /// If the operation continues an export, returns the store that has pinned the export's read view.
     pub fn view_holder(&self) -> Option<StoreId> {
         let Op::Export { view, .. } = self else { return None };
         view.map(|view| view.store)
@@ -188,8 +189,8 @@ impl Op {
         }
     }
 
-    /// Returns whether a follower may serve the operation. Exports and the initial listings of watches need state that
-    /// only the leader has.
+    /// Returns whether a follower may serve the operation. Followers cannot serve exports or the initial listings of
+    /// watches, which need state that only the leader has.
     pub fn allows_follower_read(&self) -> bool {
         self.follower_read_since().is_some()
     }
@@ -217,11 +218,11 @@ impl Op {
 /// Identifies a point-in-time view that a store keeps pinned for the next page of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldView {
-    /// The store that holds the view.
+    /// The store that has pinned the read view.
     pub store: StoreId,
-    /// The store's incarnation when it pinned the view.
+    /// The run of the store's node in which the read view was pinned. A restart loses the view.
     pub incarnation: Incarnation,
-    /// A counter that increases with each export within that incarnation.
+    /// A counter that increases with each export since the node started.
     pub number: u64,
 }
 
@@ -232,7 +233,7 @@ pub struct Exported {
     pub rows: Vec<(Bytes, Value)>,
     /// The shard's end key, where the next shard starts, or empty for the last shard.
     pub end: Bytes,
-    /// The start key and the view to pass when requesting the next page, or `None` at the end of the shard.
+    /// The start key and the pinned read view with which to request the next page, or `None` at the end of the shard.
     pub next: Option<(Bytes, HeldView)>,
     /// The index and remaining TTL of each row that has a TTL, in milliseconds as of the first page. `None` unless the
     /// export requested TTLs.

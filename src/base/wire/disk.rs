@@ -51,15 +51,15 @@ pub enum DiskReply {
         /// The applied index of the store's replica: zero if it has no replica, and `u64::MAX` if the replica was
         /// merged into another shard.
         applied: u64,
-        /// Whether the store has a different row for the key. Stores may keep the same locked row in different
-        /// encodings.
+        /// Whether the store has a row for the key, but with a different hash. That row need not be newer, because
+        /// stores may keep the same locked row in different encodings.
         has_other_row: bool,
     },
     /// The state of the node's disk.
     Report(Box<DiskReport>),
     /// The state hashes of each replica that has data.
     Hashes(Vec<ReplicaHashes>),
-    /// The store's first [`LeaderlessReplica::MAX`] orphaned ranges, in key order.
+    /// The store's first [`LeaderlessReplica::MAX`] orphaned ranges (rows kept from former replicas), in key order.
     OrphanedRanges(Vec<LeaderlessReplica>),
     /// Response to [`DiskRequest::Locks`].
     Locks(LockPage),
@@ -125,7 +125,7 @@ pub struct DiskReport {
     pub repaired: u64,
     /// The error that revealed a corrupt file, if any.
     pub corrupt_file: Option<String>,
-    /// Why the node had to keep its corrupt files when it last tried to give them up.
+    /// Why the node's last attempt to quarantine its corrupt files and restart empty was refused, if it was.
     pub quarantine_blocker: Option<String>,
     /// Whether the node is about to quarantine its files.
     pub is_quarantine_pending: bool,

@@ -43,7 +43,8 @@ pub struct Delete<'a>(Key<'a>);
 #[derive(Serialize, Deserialize)]
 pub struct Conditional<'a>(Key<'a>, When, Change<'a>);
 
-/// The most general encoding of a write without an id. The flag requests the old value.
+/// The most general encoding of a write that has no id for deduplication. The flag is set if the response must contain
+/// the old value.
 #[derive(Serialize, Deserialize)]
 pub struct Update<'a>(Key<'a>, When, Cow<'a, Edit>, Ttl, bool);
 
@@ -59,14 +60,14 @@ pub enum Form<'a> {
     Delete(Delete<'a>),
     /// A conditional put or delete.
     Conditional(Conditional<'a>),
-    /// Any write without an id.
+    /// Any write that has no id for deduplicating retries.
     Update(Update<'a>),
     /// A put or delete with an id that deduplicates retries.
     Idempotent(Idempotent<'a>),
 }
 
 impl Form<'_> {
-    /// Returns the shortest form that can express `write`.
+    /// Returns the shortest encoding that can express `write`.
     #[inline]
     pub fn of(write: &Write) -> Form<'_> {
         let Write { ref key, when, ref edit, ttl, id, detail } = *write;
@@ -83,7 +84,7 @@ impl Form<'_> {
         }
     }
 
-    /// Converts the form back into a [`Write`].
+    /// Converts the encoding back into a [`Write`].
     #[inline]
     pub fn into_write(self) -> Write {
         let plain = |key: Key, edit| Write::plain(key.into_owned(), edit);
@@ -122,11 +123,11 @@ impl Change<'_> {
 }
 
 impl Write {
-    /// Returns this write with an id derived from the client's `name` and from the change itself. A different change
-    /// with the same name therefore counts as a different write.
+    /// Returns this write with an id that deduplicates retries. The id is a hash of the client's `name` for the write
+    /// and of the change itself, so a different change with the same name counts as a different write.
     ///
-    /// Panics unless the write is a put or a delete that does not request the old value, because a key stores too
-    /// little about a write to reproduce other results for a retry.
+    /// Panics unless the write is a put or a delete that does not request the old value. A key's row records only
+    /// whether a write succeeded and its version, so any other result could not be returned to a retry.
     pub fn once(self, name: &[u8]) -> Write {
         // A retry may arrive through a node that runs a different build, so every build must compute the same hash.
         let hash = xxh3_128(&encode(&(name, self.when, self.change_with_id(), self.ttl)));
@@ -177,7 +178,8 @@ enum OpForm<'a> {
     Presplit(Key<'a>),
     Size(Cow<'a, KeyRange>, u32, u32),
     ReverseScan(Cow<'a, KeyRange>, u32, u32, ScanDetail),
-    /// A scan whose page can later be checked for changes. The flag is set for a descending scan.
+    /// A scan whose page includes its revision, so that it can later be checked for changes. The flag is set for a
+    /// descending scan.
     Part(Cow<'a, KeyRange>, u32, u32, ScanDetail, bool),
     ScanTimed(Cow<'a, KeyRange>, u32, u32),
 }

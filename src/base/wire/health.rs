@@ -44,7 +44,8 @@ pub enum ProblemCode {
     NodeReplaced,
     /// A node ignores a peer whose data directory is a stale copy, was declared lost, or has a diverging history.
     FolderIgnored,
-    /// The node was started with the `restored` setting, and is waiting for the other nodes or for an administrator.
+    /// The node was started with the `restored` setting to restore from volume snapshots, and is waiting for the other
+    /// nodes or for an administrator.
     RestoreWaits,
     /// A member of Prophet does not respond.
     MemberSilent,

@@ -62,9 +62,11 @@ pub enum HealthNote {
     NoWritesYet,
     /// The node has received SIGTERM, and keeps serving only for `shutdown-delay`.
     ShuttingDown,
-    /// The node failed its last strict readiness check. The message gives the reason.
+    /// The node failed its last strict readiness check, which passes only once the node has fully rejoined the cluster.
+    /// The message gives the reason.
     NotRejoined,
-    /// At its last strict readiness check, the node did not even pass the basic readiness check.
+    /// When the node last checked whether it has fully rejoined the cluster, it did not even pass the basic readiness
+    /// check.
     NotReady,
     /// Some hosts in the node's `peers` setting belong to other clusters. The message lists them.
     OtherClusters,
@@ -74,8 +76,8 @@ pub enum HealthNote {
     Standalone,
     /// The message is the `host:port` of the node's HTTP API, which the consoles of other nodes link to.
     ConsoleAddress,
-    /// The node ignores other stores because it distrusts their data directories. The message lists the stores and the
-    /// reasons.
+    /// The node ignores other stores because their data directories may be stale copies or have left the cluster. The
+    /// message lists the stores and the reasons.
     IgnoresStores,
     /// The node is waiting for a restore from volume snapshots. The message gives the reason.
     RestorePending,

@@ -74,7 +74,8 @@ impl Ttl {
         }
     }
 
-    /// Returns the key's expiry after a write at the shard time `time`, given its expiry `before` the write.
+    /// Returns the key's expiry on the shard's replicated clock after a write at `time`, given its expiry `before` the
+    /// write.
     pub fn expiry(self, before: Option<u64>, time: u64) -> Option<u64> {
         if self == Ttl::Keep { before } else { self.millis().map(|millis| time.saturating_add(millis)) }
     }
@@ -156,7 +157,8 @@ impl Write {
         is_plain && self.detail < WriteDetail::OldValue && matches!(self.edit, Edit::Put(_) | Edit::Remove)
     }
 
-    /// Returns whether the write needs the shard's time, either to start a TTL or to expire its id later.
+    /// Returns whether the write needs a reading of the shard's replicated clock, either to start a TTL or to know when
+    /// its deduplication id can be forgotten.
     pub fn needs_time(&self) -> bool {
         self.id.is_some() || self.ttl.millis().is_some()
     }
@@ -182,8 +184,8 @@ pub struct Written {
     pub number: i64,
     /// The value before the write, if the key existed.
     pub old: Option<Value>,
-    /// The level of detail that is filled in. This field selects the encoding, so callers should rely on the level that
-    /// they requested instead.
+    /// Which of the fields are filled in. This only selects the wire encoding, and may differ from the requested level,
+    /// so callers should rely on the level that they requested.
     pub detail: WriteDetail,
 }
 
@@ -211,6 +213,7 @@ pub struct ConditionResult {
 pub enum RecentWrite {
     /// The id of a write, and its result.
     Id(WriteId, ConditionResult),
-    /// A marker that a write was recorded in one of the key's overflow [buckets](WriteId::bucket).
+    /// Notes that the key's row was full, so that the id of a write was recorded in one of the key's overflow
+    /// [rows](WriteId::bucket).
     Spill,
 }

@@ -95,13 +95,13 @@ pub struct Envelope {
     pub from: NodeToken,
     /// The sender's store id, or zero if the sender has not registered a store yet.
     pub from_store: StoreId,
-    /// The sender's incarnation, which changes with each start of the node.
+    /// Identifies the sender's current run. It changes with each start of the node.
     pub from_incarnation: Incarnation,
-    /// The receiver's incarnation, as known to the sender. A receiver with a different incarnation rejects the
-    /// envelope, so that a request sent before a restart is never proposed after it.
+    /// The run of the receiver that the sender is addressing. A receiver that has restarted since rejects the envelope,
+    /// so that a request sent before a restart is never proposed after it.
     pub to_incarnation: Incarnation,
-    /// Sequence number, increasing within one incarnation of the sender. An envelope whose number has been seen before
-    /// is a duplicate.
+    /// Sequence number, increasing within one run of the sender. An envelope whose number has been seen before is a
+    /// duplicate.
     pub seq: u64,
     /// The number of the last durable write batch in the sender's data directory. A stale copy of that directory lacks
     /// this batch, which lets peers detect the copy.
@@ -164,8 +164,8 @@ pub enum Body {
     /// Requests a store's addresses over a connection that the store has dialled.
     ///
     /// When sent to a node that is joining or registering, the message instead signals that the cluster's addresses
-    /// have changed. That node must then keep an allow-list, and connect only to addresses that it has learned from the
-    /// cluster.
+    /// have changed, as they do when it runs on copied data directories. The receiver must then connect only to
+    /// addresses that it has learned from this cluster.
     RequestAddresses,
     /// The response to [`Self::RequestAddresses`]: Prophet's latest record of the sending store.
     Addresses(Box<StoreInfo>),
@@ -237,8 +237,8 @@ pub struct Removal {
     pub shard: ShardId,
     /// The removed replica.
     pub replica: ReplicaId,
-    /// An epoch of the shard in which the replica is not a member. A peer that sends the notice holds the key range of
-    /// this epoch's `version`.
+    /// An epoch of the shard in which the replica is not a member. If the notice comes from another replica, that
+    /// replica holds the shard's key range as of this epoch's `version`.
     pub epoch: Epoch,
 }
 
@@ -253,14 +253,16 @@ pub enum Request {
     Prophet(ProphetRequest),
     /// Requests that the sender be added to Prophet's group. May be sent to any member.
     Join(JoinRequest),
-    /// Requests the last version of the sender's data directory that the receiver has seen. Sent by a starting node.
+    /// Requests the last version (run and number of write batches) of the sender's data directory that the receiver has
+    /// seen. A starting node uses it to check that its directory is not a stale copy.
     GetDataDirVersion,
     /// Makes the receiver record the current version of the sender's data directory. Sent once the node has verified
     /// that its directory descends from the version returned by [`Self::GetDataDirVersion`].
     RecordDataDirVersion,
     /// Requests the current health report of any node.
     HealthReport,
-    /// Requests the replicas and the cluster metadata that a store's node holds, in preparation for a recovery.
+    /// Requests the replicas and the cluster metadata that a store's node holds, in preparation for a recovery from
+    /// quorum loss.
     Inventory,
     /// Checks whether a store or a Prophet member responds.
     Ping,
@@ -285,7 +287,7 @@ pub enum Request {
     Poll(Box<Poll>),
     /// Resolves a Redis `SCAN` cursor to its key, on the node that issued the cursor.
     ScanCursor(u64),
-    /// Checks whether a store's node knows the node incarnation that issued a watch resume token.
+    /// Checks whether a store's node recognizes the issuer of a watch resume token, which is one run of some node.
     KnowsIssuer(u64),
     /// A request about a store's disk, such as for a copy of a corrupt value or for a scrub.
     Disk(DiskRequest),
@@ -297,8 +299,8 @@ pub enum Request {
     Telemetry(TelemetryCursor),
     /// Requests a node's state in a restore from volume snapshots.
     Restore(Box<RestoreQuery>),
-    /// Checks whether a store's node enforces the [`Policy`] with this stamp, or a later one. If not, that node
-    /// immediately fetches the policy from Prophet.
+    /// Checks whether a store's node enforces this version of the [`Policy`] (users, settings and drains), or a later
+    /// one. If not, that node immediately fetches the policy from Prophet.
     KnowsPolicy(u64),
     /// Requests the number of recent client requests per shard on a store's node.
     ShardLoad,
@@ -383,7 +385,7 @@ pub enum Response {
     LongLocks(Vec<LongLock>),
     /// Response to [`Request::ConsistentSnapshot`] and [`Request::ReleaseSharedSnapshot`].
     ConsistentSnapshot(ConsistentSnapshotReply),
-    /// Response to [`Request::Poll`]. The error explains why the store cannot accept a poll at the moment.
+    /// Response to [`Request::Poll`]. The error explains why the store cannot serve the watch at the moment.
     Polled(Result<Vec<SpanUpdate>, String>),
     /// Response to [`Request::ScanCursor`]: the cursor's key, or `None` if the node does not know the cursor.
     ScanCursor(Option<Bytes>),

@@ -19,7 +19,7 @@ pub struct StoreInfo {
     pub id: StoreId,
     /// The token that identifies the store's data directory.
     pub node: NodeToken,
-    /// The store's latest incarnation known to Prophet.
+    /// The latest run of the store's node that Prophet knows of.
     pub incarnation: Incarnation,
     /// The name of the store's node, from the `[prophet] name` setting.
     pub name: String,
@@ -27,8 +27,8 @@ pub struct StoreInfo {
     pub raft_address: String,
     /// The `host:port` on which the store receives requests.
     pub client_address: String,
-    /// The newest cluster version that the node's build supports, or an older one while the node [holds an
-    /// upgrade](Self::held_build).
+    /// The newest cluster version that the node's build supports. While `hold-upgrade` keeps a rollback possible, the
+    /// node reports an older version here, and the real one in [`Self::held_build`].
     pub build: ClusterVersion,
     /// The cluster version of the store's data directory. A build that does not support this version refuses to open
     /// the directory.
@@ -49,9 +49,10 @@ pub struct StoreInfo {
     pub state: StoreState,
     /// Milliseconds since Prophet's leader last heard from the store, or `None` if it has not since its election.
     pub heartbeat_age_ms: Option<u64>,
-    /// The newest cluster version that the node's build supports. Set only while the node holds an upgrade.
+    /// The newest cluster version that the node's build supports. Set only while `hold-upgrade` makes the node report
+    /// an older version in `build`.
     pub held_build: Option<ClusterVersion>,
-    /// The version up to which an administrator has instructed the node to finish a held upgrade.
+    /// The cluster version up to which an administrator has allowed the upgrade to proceed, despite `hold-upgrade`.
     pub upgrade_target: Option<ClusterVersion>,
     /// The endpoint at which the node serves etcd clients.
     pub etcd_port: EtcdPort,
@@ -118,7 +119,8 @@ impl StoreInfo {
         (&self.name, &self.raft_address)
     }
 
-    /// Returns the newest cluster version that the node's build supports, even while the node holds an upgrade.
+    /// Returns the newest cluster version that the node's build supports, even while `hold-upgrade` makes it report an
+    /// older one.
     pub fn true_build(&self) -> ClusterVersion {
         self.held_build.unwrap_or(self.build)
     }
@@ -194,7 +196,7 @@ pub struct MemberInfo {
 }
 
 impl MemberInfo {
-    /// Returns this member with its addresses replaced by those of `now`.
+    /// Returns this member with its addresses replaced by those of `current`.
     pub fn with_addresses_of(self, now: &MemberInfo) -> MemberInfo {
         let MemberInfo { peer_address, client_url, rpc_address, .. } = now.clone();
         MemberInfo { peer_address, client_url, rpc_address, ..self }

@@ -87,7 +87,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns this change with `passed` milliseconds deducted from the TTL that it sets, leaving at least one.
+    /// Returns this change with `elapsed` milliseconds deducted from the TTL that it sets, leaving at least one.
     pub fn after_elapsed(mut self, passed: u64) -> Change {
         if let Change::Put(_, ttl) | Change::Keep(ttl) = &mut self
             && let Ttl::Millis(millis) | Ttl::Until { millis, .. } = ttl
@@ -203,12 +203,13 @@ impl Program {
         keys
     }
 
-    /// Returns the index of the key whose row records the program's write id: the first key that the program may write.
+    /// Returns the index of the first key that the program may write. The row of that key records the id by which
+    /// retries of the program are deduplicated.
     pub fn id_key_index<K>(keys: &[(K, KeyUse)]) -> Option<usize> {
         keys.iter().position(|(_, key_use)| key_use.may_write)
     }
 
-    /// Returns whether the program may set a TTL, and so needs the shard's time.
+    /// Returns whether the program may set a TTL, and so needs a reading of the shard's replicated clock.
     pub fn needs_time(&self) -> bool {
         self.steps().any(|step| matches!(step, Step::Write(_, _, ttl) if ttl.millis().is_some()))
     }
@@ -226,7 +227,8 @@ impl Program {
     }
 
     /// Returns, for each of the sorted `keys`, how many bytes of the encoded program follow the last write to that key.
-    /// `is_then` is true if the `then` branch ran, and false for `otherwise`.
+    /// The WAL uses these offsets to refer to a value inside the raft entry instead of storing it twice. `is_then` is
+    /// true if the `then` branch ran, and false for `otherwise`.
     pub fn bytes_after(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<usize, 8> {
         let (steps, mut later) =
             if is_then { (&self.then, encoded_bytes(&self.otherwise)) } else { (&self.otherwise, 0) };
@@ -252,8 +254,8 @@ impl Program {
         self.steps().all(|step| matches!(step, Step::Get(_) | Step::Write(_, Edit::Remove, _)))
     }
 
-    /// Returns the write id derived from the client's `name` and from the program itself. A different program with the
-    /// same name gets a different id.
+    /// Returns the id that deduplicates retries of this program. It is a hash of the client's `name` for the request
+    /// and of the program itself, so a different program with the same name gets a different id.
     pub fn id(&self, name: &[u8]) -> WriteId {
         WriteId::from_hash(xxh3_128(&encode(&(name, self))).to_be_bytes())
     }

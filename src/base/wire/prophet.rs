@@ -50,17 +50,18 @@ impl LeaderlessReplica {
     pub const MAX: usize = 1024;
 }
 
-/// Keys of an orphaned range that a shard leader has reported since Prophet learned of that range. The report proves
-/// that another copy of these keys exists.
+/// A part of an orphaned range (rows that a store has kept from a former replica) that a live shard serves. The shard's
+/// leader has reported these keys since Prophet learned of the range, which proves that another copy exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServedKeys {
-    /// The former replica that left the orphaned range behind.
+    /// The former replica whose rows the store has kept.
     pub replica: ReplicaId,
-    /// The part of the orphaned range that a shard serves.
+    /// The part of the kept rows that a live shard serves.
     pub range: KeyRange,
 }
 
-/// Prophet's order to recover shards that have permanently lost their quorum, using the data of one surviving replica.
+/// Prophet's instruction to recover shards that have permanently lost their quorum, using the data of one surviving
+/// replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
     /// The shard of the surviving replica.
@@ -100,7 +101,7 @@ pub enum ProphetRequest {
     StoreHeartbeat(Box<StoreHeartbeat>),
     /// Heartbeats of the shards that one store leads.
     ShardHeartbeats {
-        /// The sending store. The response contains the orders for all shards that this store leads.
+        /// The sending store. The response contains the operator steps for all shards that this store leads.
         store: StoreId,
         /// One heartbeat for each reported shard.
         heartbeats: Vec<ShardHeartbeat>,
@@ -148,12 +149,14 @@ pub enum ProphetRequest {
     RemoveUser(String),
     /// Requests the leader's view of the cluster, for the health diagnosis.
     HealthView,
-    /// Requests the current [`Policy`]. The response omits it if the sender's copy is current.
+    /// Requests the current [`Policy`] (users, settings and drains). The response omits it if the sender's copy is
+    /// current.
     Policy {
         /// The version ([`Policy::stamp`]) of the sender's policy, or zero if it has none.
         known: u64,
     },
-    /// Requests any member's metadata, along with the stores that have contacted that member in search of a leader.
+    /// Requests a Prophet member's copy of the cluster metadata, even if the member is not the leader. The response
+    /// includes the stores that have contacted that member while searching for a leader.
     Knowledge,
     /// Makes a leaderless member continue as Prophet's only member, because the majority was on the `lost` nodes. The
     /// member first adopts the metadata that it has missed.
@@ -178,18 +181,21 @@ pub enum ProphetRequest {
     RecordBackup(u64),
     /// Requests the time of the last backup.
     LastBackup,
-    /// The heartbeat of a store that has orphaned ranges, with the first [`LeaderlessReplica::MAX`] of those ranges.
+    /// The heartbeat of a store that has orphaned ranges (rows kept from former replicas), with the first
+    /// [`LeaderlessReplica::MAX`] of those ranges.
     StoreHeartbeatWithOrphans(Box<StoreHeartbeat>, Vec<LeaderlessReplica>),
     /// Records that a continuous backup can restore to this Unix time, in seconds.
     RecordRestorePoint(u64),
     /// Requests the time of the latest restore point of a continuous backup.
     LastRestorePoint,
-    /// Raises [`ClusterSettings::first_generation`]. Requires [`ClusterVersion::SAFE_DEFAULTS`].
+    /// Raises [`ClusterSettings::first_generation`], so that a cluster restored from a backup does not reuse key
+    /// versions. Requires [`ClusterVersion::SAFE_DEFAULTS`].
     RaiseGeneration(u64),
 }
 
 impl ProphetRequest {
-    /// Builds a store heartbeat request, using the variant with orphaned ranges only if the store has any.
+    /// Builds a store heartbeat request, using the variant with orphaned ranges (rows kept from former replicas) only
+    /// if the store has any.
     pub fn store_heartbeat(heartbeat: StoreHeartbeat, orphaned_ranges: Vec<LeaderlessReplica>) -> ProphetRequest {
         if orphaned_ranges.is_empty() {
             return ProphetRequest::StoreHeartbeat(Box::new(heartbeat));
@@ -309,7 +315,8 @@ pub enum ProphetReply {
     /// Response to [`ProphetRequest::LastBackup`] and [`ProphetRequest::LastRestorePoint`]: the Unix time in seconds,
     /// if one was recorded.
     LastBackup(Option<u64>),
-    /// Response to [`ProphetRequest::StoreHeartbeatWithOrphans`] if shards serve some keys of the orphaned ranges.
+    /// Response to [`ProphetRequest::StoreHeartbeatWithOrphans`] if live shards serve some of the keys that the store
+    /// has kept from former replicas.
     StoreWithServedKeys(StoreOrders, Vec<ServedKeys>),
     /// A rejection like [`Self::Refused`], with a cause that the sender can match on.
     RefusedWithCause(ProphetRefusal, String),
@@ -338,7 +345,7 @@ pub struct StoreOrders {
     pub members: Vec<MemberInfo>,
     /// The shards whose first replica this store must create. No store has reported them yet.
     pub create: Vec<Shard>,
-    /// The recoveries that this store must execute. No store has reported the recovered shards yet.
+    /// The recoveries from quorum loss that this store must execute. No store has reported the recovered shards yet.
     pub recover: Vec<Recovery>,
     /// Shards that have lost their quorum and may have data on this store. The store's next heartbeat reports whether
     /// they do.
@@ -351,13 +358,13 @@ pub struct StoreOrders {
     pub settings: Box<ClusterSettings>,
 }
 
-/// Prophet's order to a shard's leader to execute one operator step. The order is ignored if the shard's `conf_ver` has
+/// Prophet's instruction to a shard's leader to execute one operator step. It is ignored if the shard's `conf_ver` has
 /// changed in the meantime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardOrder {
     /// The shard to change.
     pub shard: ShardId,
-    /// The membership version on which Prophet based the order.
+    /// The membership version on which Prophet based the step.
     pub conf_ver: u64,
     /// The step to execute.
     pub step: ShardStep,

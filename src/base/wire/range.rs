@@ -67,8 +67,9 @@ impl FrozenShard {
 }
 
 impl RangeOp {
-    /// The highest generation (the high bits of a key's version) that a restore may set. Each recovery from quorum loss
-    /// starts a new generation, and as many remain above this one before versions need 64 bits.
+    /// The highest generation (the high bits of a key's version) that a restore from a backup may set. Each recovery
+    /// from quorum loss starts a new generation, so the limit leaves room for as many recoveries again before versions
+    /// need all 64 bits.
     pub const GENERATION_MAX: u64 = 1 << 18;
 
     /// Returns the key by which the operation is routed.
@@ -121,23 +122,24 @@ pub enum RangeReply {
     },
     /// The whole range has been deleted, or the merge is complete.
     Done,
-    /// The sender must repeat the request at this key. Either the keys before it have been deleted, or the shard to
-    /// absorb starts further right, or the last keys of a descending scan lie there.
+    /// The sender must repeat the request at this key, which lies in a later shard. A range deletion has deleted the
+    /// keys before it. A merge finds the left neighbour of the frozen shard further right. A descending scan has to
+    /// start there.
     Next(Bytes),
     /// The keys before this key have been deleted, but this key is locked. The sender must delete it separately, which
     /// waits for the lock, and then resume the range deletion after it.
     Locked(Bytes),
     /// The frozen shard has been absorbed, but some replica of the absorbing shard may not have its rows yet.
     Unconfirmed,
-    /// A page of a scan that can be checked for changes, so that it can be combined with other pages. Requires
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// A page of a scan, with its revision. A scan over several pages uses the revision to verify that the page has not
+    /// changed while the others were read. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     Part {
         /// The keys and values, in scan order.
         rows: Vec<(Bytes, Bytes)>,
         /// The position of the next page, or `None` at the end of the range.
         next: Option<Bytes>,
-        /// The revision at which the rows were read. `None` if the page read past a lock, because its only key may
-        /// already have had a newer value at that revision.
+        /// The revision at which the rows were read. `None` if the page consists of one key that was read despite a
+        /// lock: the locking transaction may already have committed a newer value at that revision.
         revision: Option<u64>,
         /// Whether the page ends just before a locked key, which the next page will wait for.
         ends_at_lock: bool,

@@ -38,7 +38,7 @@ pub enum RefusalCause {
     Invalid,
     /// The read panicked, as it would on every other store.
     Panicked,
-    /// The key accepts no more writes with an id until some of its recorded ids have expired.
+    /// The key cannot record another `Idempotency-Key` until some of those that it has recorded expire.
     KeyIsBusy(Option<BusyKey>),
     /// A transaction held a lock on the key for as long as the request could wait.
     Locked,

@@ -20,8 +20,9 @@ impl Replay {
         (encoded_bytes(&content) <= Replay::BYTES_MAX).then(|| Replay(encode(&content).into()))
     }
 
-    /// Returns the stored results, but only if `program` has the same keys. A user could forge the hash by which the
-    /// shard looks up results, so this check limits a retry to keys that the user may read.
+    /// Returns the stored results, but only if `program` has the same keys. The shard looks results up by a hash that a
+    /// user could forge. Comparing the keys, for which the retry was authorized, keeps the user from reading the
+    /// results for other keys.
     pub fn results(&self, program: &Program) -> Option<Vec<StepResult>> {
         let (keys, results): (Vec<Bytes>, _) = decode(&self.0).ok()?;
         program.sorted_uses().iter().map(|(key, _)| *key).eq(&keys).then_some(results)
@@ -33,8 +34,8 @@ impl Replay {
     }
 }
 
-/// What a shard must record about a transaction to recognise its retries. The first two variants encode like an
-/// `Option`, which commands and rows of released builds have in this position.
+/// What a shard must record about a transaction to recognise its retries. The first two variants encode like `None` and
+/// `Some`, because released builds store an `Option` in this position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RetryRecord {
     /// Record nothing.

@@ -19,13 +19,14 @@ pub struct RestoreQuery {
 /// The response to a [`RestoreQuery`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum RestoreQueryReply {
-    /// The responding store is running without this restore name.
+    /// The responding store is not taking part: its `restored` setting is absent or names a different restore.
     NotWaiting(StoreId),
     /// The responding node is waiting for the same restore.
     Waiting(Box<RestoreReport>),
     /// The responding store has already adopted this plan for the restore.
     Decided(StoreId, Box<RestorePlan>),
-    /// The responding store has already used this name, in an earlier restore or at its own first start.
+    /// The responding store has already been started with this restore name, in an earlier restore or at its own first
+    /// start, and ignores it from then on.
     NameAlreadyUsed(StoreId),
 }
 
@@ -33,13 +34,13 @@ pub enum RestoreQueryReply {
 /// since it started.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RestoreReport {
-    /// The node's store, in its current incarnation.
+    /// The node's store, as it describes itself in its current run.
     pub store: StoreInfo,
     /// The shard descriptors of the node's replicas that have data.
     pub replicas: Vec<Shard>,
     /// The node's Prophet member, with the term and index of its last log entry, if that member has data.
     pub member: Option<(MemberInfo, (u64, u64))>,
-    /// The stores, cluster version and policy recorded in the data directory.
+    /// The stores, cluster version, users and settings recorded in the data directory.
     pub knowledge: ClusterKnowledge,
     /// A value that Prophet's id counter had reached, according to the data directory.
     pub last_id: u64,
@@ -67,8 +68,9 @@ pub struct RestorePlan {
     pub name: String,
     /// The member that continues as Prophet's only member, with its new id. See [`Self::first_id`].
     pub survivor: MemberInfo,
-    /// All stores, the shards in their data directories, the cluster version and the policy. Each store is either
-    /// marked as gone or listed with the incarnation in which it waited for the restore.
+    /// All stores, the shards in their data directories, the cluster version, the users and the settings. Each store is
+    /// either marked as lost or removed, or listed with the run of its node (its incarnation) that waited for the
+    /// restore.
     pub knowledge: ClusterKnowledge,
     /// The data losses that an administrator has accepted.
     pub losses: Vec<RestoreLoss>,

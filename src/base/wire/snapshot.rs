@@ -11,9 +11,9 @@ use crate::types::{Incarnation, Peer, ShardId};
 /// Identifies a raft snapshot among those sent by one store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct SnapshotId {
-    /// The sending store's incarnation.
+    /// Identifies the current run of the sending store's node.
     pub incarnation: Incarnation,
-    /// A counter that increases with each snapshot within that incarnation.
+    /// A counter that increases with each snapshot since the node started.
     pub number: u64,
 }
 

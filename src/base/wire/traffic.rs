@@ -12,7 +12,7 @@ use crate::types::{Incarnation, StoreId};
 pub struct Traffic {
     /// The node's store.
     pub store: StoreId,
-    /// The node's incarnation. Counters and clock readings are comparable only within one incarnation.
+    /// Identifies the node's current run. Counters and clock readings are comparable only within one run.
     pub incarnation: Incarnation,
     /// The node's monotonic clock at the time of the reading.
     pub clock: Duration,

@@ -14,7 +14,8 @@ use super::{
 };
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
-/// The number of steps that may copy a value before [`TxnOp::may_amplify`] reports the program.
+/// The number of steps that copy a whole value above which a program may produce far more bytes than its request
+/// contains. See [`TxnOp::may_amplify`].
 const COPIES_MAX: usize = 4;
 
 /// Identifies one attempt of a transaction, and the node that coordinates it.
@@ -24,7 +25,7 @@ pub struct TxnId {
     pub number: u64,
     /// The store of the coordinating node.
     pub store: StoreId,
-    /// The incarnation of the coordinating node.
+    /// Identifies the current run of the coordinating node, since the counter restarts with each run.
     pub incarnation: Incarnation,
 }
 
@@ -111,7 +112,7 @@ impl Effect {
     }
 }
 
-/// The keys to unlock, each with the effect to apply first, if any.
+/// The keys that a transaction unlocks, each with the committed write to apply first, if any.
 pub type Settlements = Vec<(Bytes, Option<Effect>)>;
 
 /// A transaction's request to lock keys.
@@ -125,7 +126,8 @@ pub struct LockRequest {
     /// Whether to wait for a key that is already locked. If set, the request locks the keys before that key, or waits
     /// if there are none. If not set, a conflict locks nothing.
     pub waits: bool,
-    /// The write id to check for an earlier attempt, with the key whose row would have recorded it.
+    /// The id that deduplicates retries of the transaction, and the key whose row records that id. If the row has the
+    /// id, an earlier attempt has already been executed.
     pub write_id: Option<(Bytes, WriteId)>,
     /// Whether the transaction may write a value, in which case a store with a nearly full disk rejects the request.
     pub may_grow: bool,
@@ -140,10 +142,10 @@ pub enum TxnOp {
     Read(Vec<(Bytes, bool)>),
     /// Locks keys and reads them.
     Lock(LockRequest),
-    /// Commits the transaction: stores all effects in the primary lock, and applies and unlocks the keys in the same
-    /// shard.
+    /// Commits the transaction by storing all its writes in the primary lock. The keys in the same shard as the primary
+    /// lock are written and unlocked immediately.
     Decide(LockOwner, #[serde(deserialize_with = "shared::keys")] Settlements),
-    /// Applies the transaction's effects to keys, and unlocks them.
+    /// Applies a transaction's committed writes to the given keys, if it has any for them, and unlocks the keys.
     Settle(TxnId, #[serde(deserialize_with = "shared::keys")] Settlements),
     /// Aborts the transaction, unless it has already committed.
     Resolve(LockOwner),
@@ -156,9 +158,9 @@ pub enum TxnOp {
     /// Applies effects and unlocks keys like [`TxnOp::Settle`], but for several transactions. The same key may occur
     /// for more than one of them.
     SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<Effect>))>),
-    /// Aborts an uncommitted transaction like [`TxnOp::Resolve`], and reports whether a [`TxnOp::Decide`] or a
-    /// [swap](TxnOp::is_swap) has committed, even if the primary lock is gone. The number is a lower bound on the
-    /// shard's revision after such a commit.
+    /// Aborts an uncommitted transaction like [`TxnOp::Resolve`], and reports whether it had committed, even if its
+    /// primary lock is already gone. This works for commits by [`TxnOp::Decide`] and by a [`TxnOp::Commit`] [without
+    /// earlier locks](TxnOp::is_swap). The number is a lower bound on the shard's revision after the commit.
     Inquire(LockOwner, u64),
     /// Runs a program's steps in order, each as a separate write, if its conditions hold. Execution stops before a
     /// failing step, unless that is the first step, and the response has the results of the completed steps. The
@@ -176,8 +178,8 @@ impl TxnOp {
             TxnOp::ReadWithTime(_) => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::RunSteps(program) if !program.conditions.is_empty() => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::Decide(_, keys) if keys.len() > KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
-            // `Decide` and `Settle` need no such check: they only carry an id that the transaction has already used in
-            // `Lock`.
+            // An id that includes the hash of its `Idempotency-Key` needs the newer version. `Decide` and `Settle` are
+            // not checked for that, since they only carry an id that the transaction has already used in `Lock`.
             TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. }) if id.has_name() => {
                 ClusterVersion::SAFE_DEFAULTS
             }
@@ -211,7 +213,7 @@ impl TxnOp {
         first.map_or(&[], |key| key)
     }
 
-    /// Returns the key at index `place` in the operation's explicit key list, if it has such a list.
+    /// Returns the key at `index` in the operation's explicit key list, if it has such a list.
     fn listed_key(&self, place: usize) -> Option<&Bytes> {
         match self {
             TxnOp::Read(keys) | TxnOp::ReadWithTime(keys) => keys.get(place).map(|(key, _)| key),
@@ -311,12 +313,12 @@ pub enum TxnReply {
     },
     /// The number of keys, from the start of the request, that were written and unlocked.
     Settled(usize),
-    /// The transaction is committed, and these effects may not have been applied yet.
+    /// The transaction is committed, and these writes may not have been applied yet.
     Committed(Settlements),
     /// The primary lock does not exist and can no longer be created: the transaction has been aborted or has finished.
     NoPrimaryLock,
     /// The program was evaluated and committed, and the coordinator must still write and unlock the previously locked
-    /// keys. A primary lock exists if any of those keys has an effect.
+    /// keys. A primary lock exists only if the transaction writes any of those keys.
     Concluded(ProgramResult, Settlements),
     /// Whether the transaction has committed, or `None` if the leader no longer knows. The transaction cannot commit
     /// after this response.

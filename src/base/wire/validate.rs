@@ -35,7 +35,8 @@ impl Body {
             Body::Addresses(own) => store(own),
             Body::RequestAddresses | Body::Fullness(_) | Body::MemberReplaced(_) => true,
             Body::ChunkAck(_) | Body::Alive { .. } | Body::Confirm(_) | Body::MemberRemoved(_) => true,
-            // Bound the clock, because offsets from it are signed and must not overflow.
+            // Limit the sender's wall clock, because the receiver computes a signed offset from it, which must not
+            // overflow.
             Body::AliveAt { unix_millis, .. } => *unix_millis < 1 << 60,
             Body::Request { request, .. } => match request {
                 Request::Data(request) => data_request(request),

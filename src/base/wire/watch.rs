@@ -20,10 +20,12 @@ pub struct Span {
     pub revision: u64,
 }
 
-/// A long poll for the changes after some positions. The store responds as soon as it has an update for any of them.
+/// A long poll for the changes to watched key ranges, each after a given revision. The store responds as soon as it has
+/// an update for any of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Poll {
-    /// The positions to poll from, at most [`Poll::SPANS_MAX`]. Their ranges may overlap.
+    /// The watched key ranges, each with the revision after which changes are requested. There are at most
+    /// [`Poll::SPANS_MAX`], and they may overlap.
     pub spans: Vec<Span>,
     /// How long the store waits for changes before it responds without any. The wait may be up to one tick longer. With
     /// zero, the store responds immediately.
@@ -36,17 +38,17 @@ pub struct Poll {
 }
 
 impl Poll {
-    /// Maximum number of spans in one poll.
+    /// Maximum number of watched ranges in one long-poll request.
     pub const SPANS_MAX: usize = 4096;
 }
 
-/// The result of a poll for one part of a span. A span has several results if it covers several shards, and none if
-/// there are no changes and its revision has not advanced.
+/// The result of a poll for one part of a span. A span (a key range with a revision) has several results if it covers
+/// several shards, and none if there are no changes and its revision has not advanced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpanUpdate {
-    /// The index of the span in the poll.
+    /// The index in [`Poll::spans`] of the watched range that this result belongs to.
     pub span: u32,
-    /// The part of the span's range that this result covers.
+    /// The part of the watched range that this result covers.
     pub range: KeyRange,
     /// The changes in `range`, or the reason why the store cannot return them.
     pub outcome: PollOutcome,
@@ -82,7 +84,7 @@ pub enum ChangeKind {
         /// The key's value after the change.
         value: Value,
         /// The key's version after the change. For a transaction's write, the version is lower than the event's
-        /// revision.
+        /// revision, because it was reserved when the key was locked.
         version: u64,
         /// The remaining TTL in milliseconds at the time of the change, if the key has one.
         millis_left: Option<u64>,

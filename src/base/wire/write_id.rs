@@ -9,11 +9,11 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use super::encode;
 use crate::tagged::Tagged;
 
-/// The separator between a key and the bucket number in a bucket's key. The leading zeros keep other keys from sorting
-/// between a key and its buckets, including tuples whose next element is a small binary number. That matters because a
-/// shard cannot be split between a key and its buckets.
+/// The separator between a key and the bucket number in the key of an overflow bucket (an extra row for the key's write
+/// ids). A shard cannot be split between a key and its buckets, so the leading zeros keep other keys from sorting in
+/// between, even tuples whose next element is a small binary number.
 const BUCKET_INFIX: &[u8] = b"\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0!ids.";
-/// The number of hexadecimal digits in a bucket number.
+/// The number of hexadecimal digits that number the overflow buckets (extra rows for write ids) of a key.
 const BUCKET_DIGITS: usize = 3;
 
 /// The id that a write shares with its retries.
@@ -24,7 +24,8 @@ pub struct WriteId {
     pub(crate) scope: Scope,
     /// Whether the shard stores the transaction's results for retries. See [`Self::keeping_results`].
     pub(crate) keeps_results: bool,
-    /// Whether the id may be stored in an overflow bucket. See [`Self::spilling`].
+    /// Whether the id may be stored in an extra row when the written key's own row holds too many ids. See
+    /// [`Self::spilling`].
     pub(crate) may_spill: bool,
     /// A hash of the `Idempotency-Key` alone. See [`Self::with_name`].
     pub(crate) name: Option<[u8; 8]>,
@@ -69,7 +70,8 @@ impl Sequence {
 }
 
 impl WriteId {
-    /// The number of bytes by which a bucket's key is longer than the key that the bucket belongs to.
+    /// The number of bytes by which the key of an overflow bucket (an extra row for write ids) is longer than the key
+    /// that it belongs to.
     pub const BUCKET_BYTES: usize = BUCKET_INFIX.len() + BUCKET_DIGITS;
 
     #[inline]
@@ -92,8 +94,8 @@ impl WriteId {
     }
 
     /// Returns whether two `Idempotency-Key` ids are attempts of the same write. An attempt without a user matches any
-    /// user. That case arises if the node requires no tokens, or has not yet learned of the first user or of the
-    /// cluster version.
+    /// user. An attempt lacks its user if the node that received it requires no tokens, or has not yet learned of the
+    /// first user or of the cluster version.
     pub fn is_same_write(self, other: WriteId) -> bool {
         self.hash == other.hash && self.may_share_user(other)
     }
@@ -131,8 +133,9 @@ impl WriteId {
         WriteId::plain(hash, Scope::Session(sequence))
     }
 
-    /// Sets whether the shard must store the results of the [`super::TxnOp::Run`] with this id. The coordinator
-    /// decides, because a store that has just started does not know the cluster version.
+    /// Sets whether the shard must store the results of the [`super::TxnOp::Run`] with this id, to return them to a
+    /// retry. This depends on the cluster version, which a store that has just started does not know, so the
+    /// coordinator decides.
     pub fn keeping_results(self, keeps_results: bool) -> WriteId {
         WriteId { keeps_results, ..self }
     }
@@ -142,8 +145,8 @@ impl WriteId {
         self.keeps_results
     }
 
-    /// Sets whether the id may be stored in an overflow [bucket](Self::bucket). Has no effect on a session id, which
-    /// needs no bucket.
+    /// Sets whether the id may be stored in an overflow [bucket](Self::bucket) when the written key's own row holds too
+    /// many ids. Has no effect on an id in a client session, which is not stored with the key.
     pub fn spilling(self, may_spill: bool) -> WriteId {
         WriteId { may_spill: may_spill && self.is_kept_in_row(), ..self }
     }
@@ -156,8 +159,8 @@ impl WriteId {
     /// Returns the key of the overflow bucket for this id: an internal row that records writes to `key` when the key's
     /// own row holds too many ids.
     ///
-    /// The `Idempotency-Key` selects the bucket, so that a different request with the same name finds the first one.
-    /// For an id without a name, the hash of the request selects it.
+    /// The hash of the `Idempotency-Key` selects the bucket, so that a different request that reuses the key finds the
+    /// first one and is rejected. If the id lacks that hash, the hash of the request selects the bucket.
     pub fn bucket(self, key: &[u8]) -> Bytes {
         let hash = self.name.as_ref().map_or(&self.hash[..], |name| name);
         let number = u16::from_be_bytes([hash[0], hash[1]]) >> 4;
@@ -169,7 +172,8 @@ impl WriteId {
         WriteId::plain([u8::MAX; 16], Scope::Anyone).bucket(key)
     }
 
-    /// Returns the keys that a shard boundary at `position` would separate from some of their buckets, shortest first.
+    /// Returns the keys that a shard boundary at `position` would separate from some of their overflow buckets (extra
+    /// rows for their write ids), shortest first.
     #[doc(hidden)]
     pub fn keys_separated_by(position: &[u8]) -> impl Iterator<Item = &[u8]> {
         let last = WriteId::last_bucket(&[]);

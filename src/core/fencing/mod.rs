@@ -2,18 +2,19 @@
 //! directory. A data directory that was restored from a copy lacks votes and writes that its node has acknowledged, so
 //! it must neither vote nor serve requests.
 //!
-//! Each envelope carries the sender's incarnation and its number of durable batches, which together form a *version* of
-//! its data directory. In the handshake, a node sends a *challenge* with the last version that it remembers of the
-//! peer. The peer echoes that version as *proof* if its data directory [`contains_version`] it. Otherwise the challenge
-//! is an *objection* to the peer. The response "given up", which is sent to a store that was removed or given up, is an
-//! objection too.
+//! Each envelope carries the sender's incarnation (which identifies its current run) and its number of durable batches,
+//! which together form a *version* of its data directory. In the handshake, a node sends a *challenge* with the last
+//! version that it remembers of the peer. If the peer's data directory contains that version ([`contains_version`]),
+//! the peer echoes it as *proof*. Otherwise the challenge is an *objection* to the peer: it shows that the peer runs on
+//! a stale copy. The response `GivenUp`, which is sent to a store that was removed or declared lost, is an objection
+//! too.
 //!
 //! Ignoring a peer is always safe, and needs no evidence. Exiting requires an objection from a peer that has passed the
 //! same check:
-//! 1. Two incarnations communicate only if neither objects to the other. A node responds to every challenge, even from
-//!    a store that is gone.
-//! 2. Only ordinary messages from admitted peers advance the remembered versions. A copy that has only sent handshakes
-//!    therefore cannot get the original fenced.
+//! 1. Two nodes communicate only if neither objects to the other. A node responds to every challenge, even from a store
+//!    that was removed or declared lost.
+//! 2. Only ordinary messages from peers that have completed the handshake advance the remembered versions. A copy that
+//!    has only sent handshakes therefore cannot get the original fenced.
 //! 3. A node exits only on an objection from a peer that it knows and trusts. After any other objection, the two nodes
 //!    ignore each other and persist nothing.
 //!
@@ -38,19 +39,20 @@ use crate::{
     wire::{Body, Response},
 };
 
-/// The minimum interval between two handshake attempts with the same peer incarnation.
+/// The minimum interval between two handshake attempts with the same run of a peer.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum interval between handshake attempts with a peer that has objected. It exceeds a round trip, so that two
-/// nodes do not trigger each other's handshakes forever.
+/// The minimum interval between handshake attempts with a peer that has rejected this node's data directory as stale or
+/// removed. It exceeds a round trip, so that two nodes do not trigger each other's handshakes forever.
 const OBJECTOR_HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time for which a peer must keep sending without being admitted before it is reported as ignored.
+/// How long a peer must keep sending messages without completing the handshake before it is reported as ignored.
 const REPORT_IGNORED_AFTER: Duration = Duration::from_secs(3);
-/// The silence after which a peer's wait for admission starts over. The peer was down, and could not complete the
-/// handshake.
+/// If a peer sends nothing for this long, the time that it has spent waiting for the handshake is reset. The peer was
+/// probably down, so it should not be reported as ignored.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The time after its last message for which an ignored peer is still reported.
 const REPORT_IGNORED_FOR: Duration = Duration::from_secs(15);
-/// The maximum number of peer incarnations whose handshake state is kept. An evicted peer repeats the handshake.
+/// The maximum number of peers, counting each of their runs separately, whose handshake state is kept. An evicted peer
+/// repeats the handshake.
 const HANDSHAKES_MAX: usize = 4096;
 
 /// The identity and version history of this node's data directory.
@@ -59,10 +61,10 @@ pub struct LocalDataDir {
     /// The token that identifies the data directory.
     pub node: NodeToken,
     /// The data directory's versions, oldest first: one for each start of the node, with the number of batches stored
-    /// by then. The last one belongs to the running incarnation.
+    /// by then. The last one belongs to the current run.
     pub versions: Vec<DataDirVersion>,
-    /// The value of the setting `disown-incarnation`. If a peer remembers an incarnation up to this number that the
-    /// data directory lacks, the node does not treat its directory as a stale copy.
+    /// The value of the setting `disown-incarnation`, with which an administrator overrides the check for stale copies.
+    /// Runs of the node up to this number may be missing from the data directory, even if a peer remembers them.
     pub disown_incarnation: u64,
 }
 
@@ -73,7 +75,7 @@ pub struct Caller {
     pub node: NodeToken,
     /// The sender's store id, which is `NONE` until it has registered.
     pub store: StoreId,
-    /// The sender's incarnation.
+    /// Identifies the sender's current run.
     pub incarnation: Incarnation,
     /// The number of durable batches in the sender's data directory.
     pub durable_batches: u64,
@@ -82,7 +84,7 @@ pub struct Caller {
 /// What this node's address book knows about the sender of a message.
 #[derive(Clone, Copy, Debug)]
 pub struct CallerStatus {
-    /// Whether the caller's store was removed or given up.
+    /// Whether the caller's store was removed from the cluster or declared lost.
     pub is_gone: bool,
     /// Whether this node learned of the caller from Prophet or from one of its own replicas. The caller's
     /// self-introduction does not count.
@@ -94,7 +96,7 @@ pub struct CallerStatus {
 pub enum Disposition {
     /// Deliver the message to the store, to Prophet or to a pending call.
     Deliver,
-    /// Hold the message, and check it again once its sender is admitted.
+    /// Buffer the message, and check it again once its sender has completed the handshake.
     Hold,
     /// Drop the message.
     #[default]
@@ -108,7 +110,7 @@ pub enum Disposition {
 pub struct FencingDecision {
     /// What to do with the message.
     pub disposition: Disposition,
-    /// Whether the sender's ordinary messages are now accepted.
+    /// Whether the sender has completed the handshake, so that its other messages are accepted.
     pub is_admitted: bool,
     /// Handshake messages to send back over the connection on which the message arrived.
     pub replies: Vec<Body>,
@@ -120,18 +122,18 @@ pub struct FencingDecision {
 /// The reason why this node ignores a peer that keeps sending messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IgnoreReason {
-    /// The peer claims that this node's data directory is a stale copy or was given up, but is not trusted enough to
-    /// make this node exit.
+    /// The peer claims that this node's data directory is a stale copy or was declared lost, but is not trusted enough
+    /// to make this node exit.
     Objects,
-    /// The peer's store was removed or given up.
+    /// The peer's store was removed from the cluster or declared lost.
     IsGone,
     /// The handshake is incomplete: the peer has not proved that its data directory is current, or has not sent its own
     /// challenge.
     Unproven,
 }
 
-/// Whether one incarnation of a peer lets this node's data directory take part in the cluster, or objects to it as
-/// stale or given up.
+/// Whether a peer accepts this node's data directory, or has rejected it as a stale copy or as removed from the
+/// cluster.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum HandshakeVerdict {
     #[default]
@@ -141,8 +143,8 @@ enum HandshakeVerdict {
 }
 
 impl HandshakeVerdict {
-    /// Records that the peer accepts this node's data directory, unless the peer has objected to it. An objection is
-    /// final, because the acceptance may be a delayed message.
+    /// Records that the peer accepts this node's data directory, unless the peer has already rejected it. A rejection
+    /// is final, because the acceptance may be a delayed message that was sent before the rejection.
     fn accept(&mut self) {
         if *self == HandshakeVerdict::Unknown {
             *self = HandshakeVerdict::Accepts;
@@ -150,15 +152,15 @@ impl HandshakeVerdict {
     }
 }
 
-/// The handshake state with one incarnation of a peer.
+/// The state of the handshake with one run of a peer.
 #[derive(Default)]
 struct HandshakeState {
     store: StoreId,
     verdict: HandshakeVerdict,
     /// The last version of its own data directory that the peer has proved it holds, in response to a challenge.
     proven_version: Option<DataDirVersion>,
-    /// When the peer started waiting for admission, which restarts after a long silence. `None` while the peer is
-    /// admitted.
+    /// Since when the peer has been sending messages without completing the handshake. Reset after a long silence, and
+    /// `None` once the handshake is complete.
     waits_since: Option<Instant>,
     /// The arrival time of the peer's last message that went through [`Fencing::step`].
     heard_at: Instant,
@@ -189,7 +191,8 @@ impl HandshakeState {
     fn record_objection(&mut self, refusal: FenceReason) {
         if !self.has_objected() {
             self.verdict = HandshakeVerdict::Objects(refusal);
-            // Reset the rate limit, so that the objecting peer is challenged immediately.
+            // Reset the rate limit, so that the peer must prove its own data directory immediately. Its rejection
+            // counts only after that proof.
             self.last_handshake_at = None;
         }
     }
@@ -204,15 +207,15 @@ pub struct Fencing {
 }
 
 impl Fencing {
-    /// Starts from the state that the node `saved` before its restart. `refusal` is the reason why it was fenced then,
-    /// or `None` if it was not, or if `disown-incarnation` overrides that reason.
+    /// Starts from the state that the node `saved` before its restart. `fence_reason` is the reason why the node was
+    /// barred from the cluster then, or `None` if it was not, or if `disown-incarnation` overrides that reason.
     pub fn new(local: LocalDataDir, saved: &SavedVersions, refusal: Option<FenceReason>) -> Fencing {
         let incarnation = local.versions.last().expect("each run has a version").incarnation;
         Fencing { local, incarnation, state: FencingState::new(saved, refusal), handshakes: BTreeMap::new() }
     }
 
-    /// Returns whether a message can take the fast path: an ordinary message from an admitted store that is not gone.
-    /// All other messages must go through [`Self::step`].
+    /// Returns whether a message can take the fast path: it is not a handshake message, and its sender has completed
+    /// the handshake and is still part of the cluster. All other messages must go through [`Self::step`].
     #[inline]
     pub fn accepts_on_fast_path(&mut self, caller: &Caller, body: &Body) -> bool {
         let contact = self.handshakes.get(&(caller.node, caller.incarnation));
@@ -253,8 +256,9 @@ impl Fencing {
             Some(handshake) => self.on_handshake(caller, status, handshake, contact),
             None => FencingDecision::default(),
         };
-        // Skip the peer's challenge if it is not needed. A data directory in its first run cannot be a copy, and a
-        // caller without a store may be a tool that does not take part in handshakes.
+        // Do not wait for the peer to accept this node's data directory if that check is unnecessary. A directory in
+        // its first run cannot be a stale copy, and a caller without a store may be a tool that does not take part in
+        // handshakes.
         if self.local.versions.len() == 1 || caller.store.is_none() || self.is_self(caller) {
             contact.verdict.accept();
         }
@@ -305,8 +309,8 @@ impl Fencing {
             HandshakeMessage::Challenge { version, is_awaited } => {
                 contact.verdict.accept();
                 decision.replies.extend(version.map(proof));
-                // Deliver the response to a pending call without waiting for its sender's admission. Otherwise two
-                // nodes could wait for each other forever.
+                // Deliver the response to a pending call even before its sender has completed the handshake. Otherwise
+                // two nodes could wait for each other forever.
                 if is_awaited {
                     decision.disposition = Disposition::Deliver;
                 }
@@ -363,14 +367,14 @@ impl Fencing {
         (caller.node, caller.incarnation) == (self.local.node, self.incarnation)
     }
 
-    /// Returns whether this node has no objection to the caller: its store is not gone, and its data directory has
-    /// everything that this node remembers of it.
+    /// Returns whether this node accepts the caller's data directory: its store was not removed or declared lost, and
+    /// its data directory has everything that this node remembers of it.
     fn trusts(&self, caller: &Caller, status: &CallerStatus, contact: &HandshakeState) -> bool {
         self.is_self(caller) || !status.is_gone && self.state.trusts(caller, contact.proven_version)
     }
 
-    /// Returns whether this node's data directory lacks batches of `heard`, the version of it that a peer remembers,
-    /// unless an administrator has overridden that with `disown-incarnation`.
+    /// Returns whether this node's data directory lacks write batches of `remembered`, the version of it that a peer
+    /// has seen, unless an administrator has overridden that with `disown-incarnation`.
     fn lacks_version(&self, heard: DataDirVersion) -> bool {
         if contains_version(&self.local.versions, heard) {
             return false;
@@ -388,12 +392,14 @@ impl Fencing {
         calling.filter_map(|contact| Some((contact.store, contact.reported?))).collect()
     }
 
-    /// Returns the reason why this node is fenced, if it is. A fenced node accepts no messages.
+    /// Returns the reason why this node is fenced (barred from the cluster), if it is. A fenced node accepts no
+    /// messages.
     pub fn fence_reason(&self) -> Option<FenceReason> {
         self.state.fence_reason
     }
 
-    /// Fences this node after Prophet itself has reported that its store is gone. An earlier fencing reason is kept.
+    /// Bars this node from the cluster after Prophet itself has reported that its store was removed or declared lost.
+    /// An earlier fencing reason is kept.
     pub fn fence_as_given_up(&mut self) {
         self.state.fence_reason.get_or_insert(FenceReason::GivenUp(self.incarnation));
     }
@@ -413,8 +419,9 @@ impl Fencing {
     }
 }
 
-/// Returns whether this node must exit if `objector` reports its data directory as stale or given up. A single peer is
-/// enough, because a lone survivor must be able to stop two nodes that were given up.
+/// Returns whether this node must exit when the peer `objector` reports that the node's data directory is a stale copy
+/// or was declared lost. One trusted peer is enough, because a sole surviving node must be able to stop two returning
+/// nodes that were declared lost.
 fn must_obey_objection(objector: &CallerStatus, is_trusted: bool) -> bool {
     objector.is_known && !objector.is_gone && is_trusted
 }

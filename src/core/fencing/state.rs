@@ -10,26 +10,28 @@ use crate::{
     types::{DataDirVersion, Incarnation, NodeToken},
 };
 
-/// The maximum number of remembered data directories. Further ones are not admitted, because evicting one would let its
-/// stale copies in.
+/// The maximum number of peer data directories whose versions are remembered. Peers beyond this limit are ignored,
+/// because forgetting a directory to make room would let its stale copies go undetected.
 const DATA_DIRS_MAX: usize = 65_536;
 
 /// The reason why this node's data directory is fenced off from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceReason {
-    /// The data directory is a stale copy that lacks batches written by this incarnation.
+    /// The data directory is a stale copy: it lacks write batches that this incarnation (one run of the node) wrote to
+    /// the original.
     StaleCopy(Incarnation),
-    /// The store was removed or given up. The field is the incarnation that learned of it.
+    /// The store was removed or declared lost. The field identifies the run of the node that learned of it.
     GivenUp(Incarnation),
 }
 
 impl FenceReason {
-    /// Returns the reason why the node was fenced before its restart, if it persisted one. `last_run` is the data
-    /// directory's last incarnation.
+    /// Returns the reason why the node was fenced before its restart, if it persisted one. `last_run` identifies the
+    /// node's last run on this data directory.
     pub fn from_saved(versions: &SavedVersions, last_run: Incarnation) -> Option<FenceReason> {
         Some(match versions.refusal? {
             SavedRefusal::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
-            // A fenced data directory starts no further incarnation, so its last one is the one that was notified.
+            // Release 0.1.5 did not record which run learned of the removal. It must be the last run, since a node
+            // never starts again on a fenced data directory.
             SavedRefusal::StoreRemoved(told) => FenceReason::GivenUp(told.unwrap_or(last_run)),
         })
     }
@@ -51,8 +53,8 @@ impl FenceReason {
 /// The fencing state that is persisted across restarts.
 #[derive(Default)]
 pub(super) struct FencingState {
-    /// The last version (incarnation and number of durable batches) at which each peer's data directory took part in
-    /// the cluster.
+    /// The last version (run of the node and number of durable batches) at which each peer's data directory took part
+    /// in the cluster.
     last_versions: BTreeMap<NodeToken, DataDirVersion>,
     pub fence_reason: Option<FenceReason>,
 }
@@ -71,14 +73,14 @@ impl FencingState {
     pub fn trusts(&self, caller: &Caller, proven: Option<DataDirVersion>) -> bool {
         match self.version(caller.node) {
             None => self.last_versions.len() < DATA_DIRS_MAX,
-            // The proof must match exactly: a late message from the previous incarnation may have advanced the
-            // remembered version since the challenge.
+            // The proven version must equal the remembered one. A late message from the peer's previous run may have
+            // advanced the remembered version since the challenge, and the proof does not cover that.
             Some(last) => last.incarnation == caller.incarnation || proven == Some(last),
         }
     }
 
-    /// Records the caller's count of durable batches. Returns false, and records nothing, unless the caller is the
-    /// remembered incarnation.
+    /// Records the caller's count of durable batches. Returns false, and records nothing, unless the remembered version
+    /// is from the caller's current run.
     #[inline]
     pub fn advance(&mut self, caller: &Caller) -> bool {
         let last = self.last_versions.get_mut(&caller.node).filter(|last| last.incarnation == caller.incarnation);
@@ -87,7 +89,7 @@ impl FencingState {
         true
     }
 
-    /// Records the current version of the caller's data directory. The caller must be admitted and
+    /// Records the current version of the caller's data directory. The caller must have completed the handshake, and be
     /// [trusted](Self::trusts).
     pub fn remember(&mut self, caller: &Caller) {
         // Do not add callers without a store, because their number is unbounded.

@@ -7,7 +7,7 @@ use crate::{planted, types::DataDirVersion};
 const VERSIONS_MAX: usize = 4096;
 
 /// Returns whether a data directory with the history `versions` contains everything that was durable at the version
-/// `heard`.
+/// `remembered`, which a peer has seen.
 pub fn contains_version(versions: &[DataDirVersion], heard: DataDirVersion) -> bool {
     planted!(TrustCopies, return true);
     // A version that was evicted from the history fails the check too. Otherwise a stale copy would pass after enough
@@ -16,9 +16,9 @@ pub fn contains_version(versions: &[DataDirVersion], heard: DataDirVersion) -> b
     position.is_some_and(|at| versions.get(at + 1).is_none_or(|next| heard.batch <= next.batch))
 }
 
-/// Appends a version to a data directory's history. A full history evicts the incarnation that wrote the fewest
-/// batches, from its older half. That is a failed start, which no peer remembers. Evicting the oldest instead would let
-/// a crash loop push out the last incarnation that the peers do remember.
+/// Appends a version to a data directory's history. If the history is full, the run that wrote the fewest batches is
+/// evicted from its older half. That run is most likely a failed start, which no peer remembers. Evicting the oldest
+/// run instead would let a crash loop push out the last run that the peers do remember.
 pub fn append_version(versions: &mut Vec<DataDirVersion>, version: DataDirVersion) {
     versions.push(version);
     if versions.len() <= VERSIONS_MAX {
@@ -26,7 +26,8 @@ pub fn append_version(versions: &mut Vec<DataDirVersion>, version: DataDirVersio
     }
     let batches = |at: &usize| versions[at + 1].batch.saturating_sub(versions[*at].batch);
     let shortest = (0..VERSIONS_MAX / 2).min_by_key(batches).expect("the list is full");
-    // Keep the evicted version's first batch, because it also marks the end of the previous version.
+    // Remove the evicted run, but let its successor inherit its starting batch number, because that number also marks
+    // where the preceding run ended.
     versions[shortest].incarnation = versions.remove(shortest + 1).incarnation;
 }
 

@@ -166,7 +166,8 @@ type OldShardStats = (u64, u64);
 struct OldShard {
     shard: Shard,
     stats: OldShardStats,
-    /// A prepared split: the split key, the id of the new shard, and the stats of the changes left of the key.
+    /// A prepared split: the split key, the id of the new shard, and the stats of the changes to keys before the split
+    /// key.
     preparation: Option<(Bytes, ShardId, OldShardStats)>,
 }
 
@@ -265,8 +266,8 @@ impl<'a> Converter<'a> {
         Ok(Box::new(converted.chain(added.map(Ok))))
     }
 
-    /// Returns whether the node has registered as a store. An unregistered node may still join a cluster that has
-    /// users.
+    /// Returns whether the node has registered as a store. Only a registered node can assume that its cluster has no
+    /// users: an unregistered one may still join a cluster that has some.
     fn is_registered(&self) -> Result<bool, EngineError> {
         let row = self.old.get(Table::Meta, b"node")?;
         Ok(row.is_some_and(|row| decode(&row).is_ok_and(|(_, _, _, store, ..): OldNodeRecord| !store.is_none())))
@@ -307,16 +308,17 @@ impl<'a> Converter<'a> {
             FileKind::Prophet(settings) => self.convert_metadata(&old, settings),
         };
         let machine = match machine {
-            // Keep a state machine that does not decode. It is empty for a replica without data, and a corrupt replica
-            // needs the rest of its row, with its id, to be removed.
+            // If the state machine does not decode, keep its bytes and still convert the rest of the row. The bytes are
+            // empty for a replica without data. For a corrupt replica, the rest of the row holds the replica id that is
+            // needed to remove it.
             Err(EngineError::CorruptRow(_)) => old,
             new => new?,
         };
         Ok(encode(&(numbers, voters, learners, machine)))
     }
 
-    /// Converts a shard's row, and appends its revision. The change stats of a prepared split are reset, since a format
-    /// 6 split counts its rows when it is applied.
+    /// Converts a shard's row, and appends its revision. If a split is prepared, the stats of the changes since its
+    /// preparation are reset: they are not needed, since a format 6 split counts its rows when it is applied.
     fn convert_shard(
         &self,
         old: &[u8],
@@ -353,9 +355,9 @@ impl<'a> Converter<'a> {
         Ok(encode(&(head, id, stage, is_cleared)))
     }
 
-    /// Returns how much the conversion changes the sum of row hashes in a key range. The hashed key starts at byte
-    /// `key_at`. Recomputing the sum instead of adjusting it would hide an existing mismatch between a replica's rows
-    /// and its stats.
+    /// Returns how much the conversion changes the sum of row hashes in a key range. The hashed part of each key starts
+    /// at byte `key_offset`. Recomputing the sum instead of adjusting it would hide an existing mismatch between a
+    /// replica's rows and its stats.
     fn checksum_delta(&self, table: Table, start: &[u8], end: &[u8], key_at: usize) -> Result<u64, EngineError> {
         self.old.scan(table, start, end)?.try_fold(0u64, |sum, row| {
             let (key, old) = row?;

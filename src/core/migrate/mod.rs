@@ -5,8 +5,8 @@
 //! steps are:
 //! 1. [`check_start`] rejects incompatible options before anything is changed.
 //! 2. A data directory in [`format6`] is copied to the current format.
-//! 3. The [`migrated_version`] version is written to the node record, so that older builds reject the directory. The
-//!    node then runs at that version.
+//! 3. The [`migrated_version`] is written to the node record, so that older builds reject the directory. The node then
+//!    runs at that version.
 //! 4. [`raise_format`] upgrades the store's file to the current format.
 //! 5. Prophet's leader serves no requests until it has committed the [`migrated_stores`] and the new version. Every
 //!    member therefore applies earlier entries under the old rules, and later entries under the new ones.

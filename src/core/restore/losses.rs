@@ -26,8 +26,8 @@ pub(super) fn find_losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
         }
     }
     for range in gaps {
-        // No data directory has the shard that was split off for this range, so count the replicas from before the
-        // split.
+        // This range was split off into a shard that no data directory contains. Replicas that missed the split still
+        // have its keys, so check whether they form a majority.
         let unsplit = reports.iter().flat_map(|report| &report.replicas).filter(|old| old.range.covers(&range));
         let Some(old) = unsplit.max_by_key(|old| (old.epoch.version, old.epoch.conf_ver)) else {
             losses.push(RestoreLoss { range, is_empty: true });

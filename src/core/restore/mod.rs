@@ -3,20 +3,20 @@
 //!
 //! 1. All nodes start with `restored = NAME`, and ask each other what their data directories contain ([`RestoreWait`]).
 //!    They run neither their stores nor Prophet, and modify nothing.
-//! 2. Once every store is waiting or given up, and an administrator has accepted every loss, the node with Prophet's
-//!    most up-to-date log decides on a plan. Each node persists the plan, and only then clears the fencing state of
-//!    [`crate::fencing`].
+//! 2. Once every store is waiting or declared lost, and an administrator has accepted every loss, the node with
+//!    Prophet's most up-to-date log decides on a plan. Each node persists the plan, and only then clears the fencing
+//!    state of [`crate::fencing`].
 //! 3. The deciding member of Prophet continues alone, with ids beyond all earlier ones (`prophet::survivor`). The other
 //!    members rejoin.
 //! 4. Replicas with a lower id no longer participate, so every shard has lost its quorum. `prophet::recovery` recovers
 //!    each shard from its most up-to-date log.
 //!
 //! Invariants:
-//! - a restore has exactly one plan: the deciding node is determined by the set of given-up stores, on which all others
-//!   agree first, and no node accepts a plan from a store that it has given up;
+//! - a restore has exactly one plan: the deciding node is determined by the set of stores declared lost, on which all
+//!   others agree first, and no node accepts a plan from a store that it considers lost;
 //! - a plan is durable before it is announced, and every later step can be derived from it after a crash;
-//! - a data directory accepts only a plan that lists one of its own incarnations, so a copy from before the restore is
-//!   still detected as stale.
+//! - a data directory accepts only a plan that lists one of its own runs (incarnations), so a copy from before the
+//!   restore is still detected as stale.
 
 mod losses;
 mod wait;
@@ -32,7 +32,8 @@ use crate::{
 /// A data directory's persisted record of cluster restores.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RestoreRecord {
-    /// The restore names that are already used. The node does not wait if it is started with one of them.
+    /// The values of the setting `restored` with which this data directory has already been started. Starting with one
+    /// of them again does not begin another restore.
     pub used_names: Vec<String>,
     /// The plan of the last restore in which this data directory took part.
     pub plan: Option<RestorePlan>,
@@ -46,7 +47,8 @@ pub struct NodeRestoreState {
     /// The state of the wait for a restore plan. `None` unless the node is waiting.
     pub wait: Option<RestoreWait>,
     /// Whether the last restore was already complete when the node started, meaning that no replica from before it was
-    /// left. If so, this start has restored nothing, even if volume snapshots were put back.
+    /// left. If so, the setting `restored` had no effect on this start, even if the volumes were rolled back to
+    /// snapshots again.
     pub was_complete_at_start: bool,
 }
 

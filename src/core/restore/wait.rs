@@ -16,8 +16,9 @@ use crate::{
     },
 };
 
-/// The number of ids that a restore skips. It exceeds what Prophet allocates between two volume snapshots, even with a
-/// recovery in between.
+/// The number of ids that a restore skips, so that it reuses no id that Prophet allocated after the volume snapshots
+/// were taken. It exceeds what Prophet allocates between two volume snapshots, even with a recovery from quorum loss in
+/// between.
 const IDS_SKIPPED: u64 = 1 << 33;
 /// The maximum number of querying stores that a waiting node remembers, which matches the maximum number of stores in a
 /// cluster.
@@ -36,18 +37,18 @@ pub enum WaitOutcome {
 pub struct RestoreWait {
     name: String,
     own_report: RestoreReport,
-    /// All incarnations of this data directory.
+    /// The ids of all runs of a node on this data directory.
     incarnations: Vec<Incarnation>,
     /// The reports of the other nodes that were waiting for this restore in the last round of polling.
     peer_reports: BTreeMap<StoreId, RestoreReport>,
-    /// The stores that were running without this restore name in the last round of polling. `None` before the first
-    /// round.
+    /// The stores that responded in the last round of polling, but whose `restored` setting was absent or different.
+    /// `None` before the first round.
     not_waiting: Option<BTreeSet<StoreId>>,
 }
 
 impl RestoreWait {
-    /// Starts waiting for the restore `name`. `own_report` describes this data directory, and `incarnations` lists its
-    /// incarnations.
+    /// Starts waiting for the restore `name`. `own_report` describes this data directory, and `incarnations` lists all
+    /// runs of a node on it.
     pub fn new(name: String, own_report: RestoreReport, incarnations: Vec<Incarnation>) -> RestoreWait {
         assert!(
             incarnations.contains(&own_report.store.incarnation) && !own_report.store.id.is_none(),
@@ -108,23 +109,23 @@ impl RestoreWait {
             if self.own_report.given_up.contains(&store.id) {
                 store.state = StoreState::Lost;
             } else if let Some(report) = self.reports().find(|report| report.store.id == store.id) {
-                // Use the store's own report. Another node's newer volume snapshot may know a later incarnation of the
-                // store, which would make Prophet reject the running one.
+                // Use the store's own report. Another node's volume snapshot may be newer and record a later run of
+                // this store, which would make Prophet reject the current run as outdated.
                 *store = report.store.clone();
             }
         }
         known
     }
 
-    /// Returns the reports of the waiting stores that were neither removed nor given up.
+    /// Returns the reports of the waiting stores that were neither removed nor declared lost.
     fn participants(&self) -> Vec<&RestoreReport> {
         let gone: BTreeSet<_> =
             self.knowledge().stores.iter().filter(|store| store.state.is_gone()).map(|store| store.id).collect();
         self.reports().filter(|report| !gone.contains(&report.store.id)).collect()
     }
 
-    /// Returns the stores that the restore still needs: those that are not waiting, and were neither removed nor given
-    /// up.
+    /// Returns the stores that the restore still needs: those that are not waiting, and were neither removed nor
+    /// declared lost.
     pub fn missing(&self) -> Vec<StoreInfo> {
         let mut stores = self.knowledge().stores;
         stores.retain(|store| {
@@ -133,7 +134,7 @@ impl RestoreWait {
         stores
     }
 
-    /// Returns the stores that an administrator has given up for this restore.
+    /// Returns the stores that an administrator has declared lost for this restore.
     pub fn given_up(&self) -> Vec<StoreInfo> {
         self.knowledge().stores.into_iter().filter(|store| self.own_report.given_up.contains(&store.id)).collect()
     }
@@ -180,7 +181,8 @@ impl RestoreWait {
                 loss.range
             ));
         }
-        // A node that does not know yet which stores are given up could still accept a different plan from one of them.
+        // Wait until all participants agree on which stores are declared lost. A node that has not learned that yet
+        // could still accept a different plan from one of the lost stores.
         if let Some(report) = participants.iter().find(|report| report.given_up != self.own_report.given_up) {
             return Err(format!("{} has not heard yet which stores are given up", report.store.full_name()));
         }
@@ -256,14 +258,14 @@ impl RestoreWait {
         RestorePlan { name: self.name.clone(), survivor, knowledge, losses: find_losses(&participants) }
     }
 
-    /// Handles an administrator's confirmation. Gives up the missing stores whose names or ids are in `without`, and
-    /// accepts the remaining losses if `accepts_loss` is set. Changes nothing on error.
+    /// Handles an administrator's confirmation. Declares the missing stores whose names or ids are in `without` lost,
+    /// and accepts the remaining losses if `accepts_loss` is set. Changes nothing on error.
     pub fn confirm(&mut self, without: &[String], accepts_loss: bool) -> Result<(), String> {
         if self.not_waiting.is_none() {
             return Err("this node has not asked the others yet; try again".into());
         }
-        // The administrator was authenticated only against the users in this node's volume snapshot, so refuse if a
-        // newer snapshot has different ones.
+        // The administrator was authenticated only against the users in this node's volume snapshot. Refuse the command
+        // if a newer snapshot has different users, since the administrator's access may have been revoked.
         let users =
             |report: &RestoreReport| report.knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default();
         let newest = self.reports().max_by_key(|report| report.knowledge.stamp());
