@@ -204,7 +204,7 @@ impl ReplicaComparison {
                 self.different.insert(shard);
             } else if self.different.contains(&shard) || self.equal.contains(&shard) {
                 continue;
-            } else if has_all_voters && are_connected(&stores, &earlier[&shard]) {
+            } else if has_all_voters && are_all_compared(&stores, &earlier[&shard]) {
                 self.equal.insert(shard);
             } else {
                 self.undecided.insert(shard);
@@ -217,7 +217,7 @@ impl ReplicaComparison {
 /// Returns whether the replicas on `stores` have all been compared with each other, directly or through other replicas.
 /// Two replicas are compared if they reported a hash for the same log index. Two separate pairs are not enough, because
 /// they may differ from each other.
-fn are_connected(stores: &BTreeSet<StoreId>, by_index: &BTreeMap<u64, BTreeMap<StoreId, u64>>) -> bool {
+fn are_all_compared(stores: &BTreeSet<StoreId>, by_index: &BTreeMap<u64, BTreeMap<StoreId, u64>>) -> bool {
     let mut linked: BTreeSet<StoreId> = stores.first().copied().into_iter().collect();
     for _ in stores {
         for by_store in by_index.values() {

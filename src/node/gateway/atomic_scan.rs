@@ -25,7 +25,7 @@ use matrixkv_base::{
 use super::Gateway;
 use crate::{
     error::{Cause, Error},
-    router::{PageCollector, PageRequest, RevisionNeed, ScanPage, ScanPart, total_row_bytes},
+    router::{PageCollector, PageRequest, RevisionRequirement, ScanPage, ScanPart, total_row_bytes},
 };
 
 /// Maximum number of rounds in which an atomic scan reads its pages and checks them for changes, before it falls back
@@ -108,7 +108,7 @@ impl<'a> ScanSelection<'a> {
 }
 
 /// One shard's page (a *part*) whose rows were added to a scan's response, with what is needed to check it for changes.
-struct CollectedPart {
+struct CollectedPage {
     /// The key range that the page covers, including keys that do not exist.
     range: KeyRange,
     row_count: usize,
@@ -117,13 +117,13 @@ struct CollectedPart {
 }
 
 /// The keys and values of one shard's page in a scan.
-type PartRows = Vec<(Bytes, Bytes)>;
+type PageRows = Vec<(Bytes, Bytes)>;
 
 /// The state that an atomic scan carries from one read-and-check round to the next.
 #[derive(Default)]
 struct ScanRounds {
     /// The per-shard pages that were unchanged at their last check and need not be read again, by start key.
-    unchanged: BTreeMap<Vec<u8>, (CollectedPart, PartRows)>,
+    unchanged: BTreeMap<Vec<u8>, (CollectedPage, PageRows)>,
     lock_waits: usize,
 }
 
@@ -136,7 +136,7 @@ impl ScanRounds {
             Order::Ascending => self.unchanged.first_entry(),
             Order::Descending => self.unchanged.last_entry(),
         } {
-            let (CollectedPart { range, .. }, rows) = first.get();
+            let (CollectedPage { range, .. }, rows) = first.get();
             if !range.overlaps(&request.range) {
                 // The next reusable page belongs to a later range of the scan.
                 return None;
@@ -151,7 +151,7 @@ impl ScanRounds {
             // A single row always fits, because a store returns at least one row regardless of its size.
             let has_room = rows.len() == 1 || total_row_bytes(rows) <= request.bytes_max as usize;
             let fits = has_room && rows.len() <= request.rows_max as usize;
-            let (CollectedPart { range, revision, is_atomic, .. }, rows) = first.remove();
+            let (CollectedPage { range, revision, is_atomic, .. }, rows) = first.remove();
             if fits {
                 request.range = range;
                 return Some(ScanPart { rows, next: None, revision, is_atomic, ends_at_lock: false });
@@ -201,7 +201,7 @@ impl Gateway {
                 break;
             };
             planted!(JoinUnchecked, return Ok(Some(found)));
-            if matches!(&parts[..], [] | [CollectedPart { is_atomic: true, .. }]) {
+            if matches!(&parts[..], [] | [CollectedPage { is_atomic: true, .. }]) {
                 return Ok(Some(found));
             }
             let give_up_at =
@@ -234,7 +234,7 @@ impl Gateway {
         selection: ScanSelection<'_>,
         rounds: &mut ScanRounds,
         is_first_round: bool,
-    ) -> Result<Option<(ScanPage, Vec<CollectedPart>)>, Error> {
+    ) -> Result<Option<(ScanPage, Vec<CollectedPage>)>, Error> {
         let mut collector = selection.new_collector(ranges);
         let mut parts = Vec::new();
         while let Some(mut request) = selection.next_page(&collector) {
@@ -244,7 +244,7 @@ impl Gateway {
                     // The first page needs no revision if it turns out to be the only one, because a single atomic page
                     // is not checked for changes.
                     let is_optional = is_first_round && parts.is_empty();
-                    let revision_need = if is_optional { RevisionNeed::IfFree } else { RevisionNeed::Needed };
+                    let revision_need = if is_optional { RevisionRequirement::IfNoExtraRequest } else { RevisionRequirement::Needed };
                     self.router.read_part(self.origin(), request.clone(), revision_need).await?
                 }
             };
@@ -255,13 +255,13 @@ impl Gateway {
             }
             let (range, next) = covered_range(request.range, selection.order, next);
             let row_count = selection.push(&mut collector, rows, next.as_deref())?;
-            parts.push(CollectedPart { range, row_count, revision, is_atomic });
+            parts.push(CollectedPage { range, row_count, revision, is_atomic });
         }
         Ok(Some((collector.finish(), parts)))
     }
 
     /// Returns, for each of the per-shard pages in `parts`, whether its keys are unchanged since it was read.
-    async fn check_parts(&self, parts: &[CollectedPart]) -> Result<Vec<bool>, Error> {
+    async fn check_parts(&self, parts: &[CollectedPage]) -> Result<Vec<bool>, Error> {
         let spans = parts.iter().map(|part| Some(Span { range: part.range.clone(), revision: part.revision? }));
         let checks = stream::iter(Vec::from_iter(spans)).map(|span| async move {
             match span {

@@ -73,7 +73,7 @@ impl Gateway {
     ) -> Result<ScanPage, Error> {
         loop {
             let parts = self.readable_ranges(range.clone())?;
-            let needs_check = self.needs_reserved_check(&parts);
+            let needs_check = self.may_overlap_hidden_etcd_range(&parts);
             let scan = self.scan_snapshot_ranges(snapshot, detail, parts, order, rows_max, bytes_max);
             let page = self.measure_with_key("scan", KeyAndSize::default(), ScanPage::bytes, scan).await?;
             if !self.must_discard_page(needs_check, &page).await? {
@@ -126,7 +126,7 @@ impl Gateway {
     ) -> Result<(ScanPage, Option<ConsistentSnapshotId>), Error> {
         loop {
             let parts = self.readable_ranges(range.clone())?;
-            let needs_check = self.needs_reserved_check(&parts);
+            let needs_check = self.may_overlap_hidden_etcd_range(&parts);
             let (page, snapshot) =
                 self.first_consistent_page(detail, &range, parts, order, rows_max, bytes_max).await?;
             if !self.must_discard_page(needs_check, &page).await? {
@@ -191,7 +191,7 @@ impl Gateway {
             .export_snapshot_page(self.snapshots.page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
             .await?;
         page.next.take_if(|(next, _)| *next == page.end);
-        self.hide_reserved_in_export(page).await
+        self.hide_etcd_range_in_export(page).await
     }
 
     /// Awaits a consistent snapshot's page from `reading`, and converts it to an export page. Rows of the etcd layer

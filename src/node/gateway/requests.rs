@@ -260,7 +260,7 @@ impl Gateway {
     async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         ranges.iter().for_each(|range| self.audit_deletion(range));
         let subject = KeyAndSize(ranges.first().map(|range| range.start.clone().into()).unwrap_or_default(), 0);
-        self.measure_with_key("delete_range", subject, |()| 0, self.delete_unreserved(ranges)).await
+        self.measure_with_key("delete_range", subject, |()| 0, self.delete_outside_etcd_range(ranges)).await
     }
 
     /// Starts a watch. Every write that is sent after this call returns produces an event.
@@ -289,7 +289,7 @@ impl Gateway {
         }
         // A split is allowed in the reserved range, because it neither reveals nor changes a key.
         if is_reserved_key(op.key()) && !matches!(op, Op::Split { .. }) {
-            return self.guard_reserved_range(!op.is_read(), || self.send(op)).await;
+            return self.guard_etcd_range(!op.is_read(), || self.send(op)).await;
         }
         self.send(op).await
     }
@@ -314,7 +314,7 @@ impl Gateway {
     /// Exports a page from the shard that contains `from`; see [`Op::Export`].
     pub(super) async fn export(&self, from: Bytes, view: Option<HeldView>, bytes_max: u32) -> Result<Exported, Error> {
         let response = self.send(Op::Export { from, view, bytes_max, wants_ttls: true }).await?;
-        self.hide_reserved_in_export(router::expect_exported(response)?).await
+        self.hide_etcd_range_in_export(router::expect_exported(response)?).await
     }
 
     fn send(&self, op: Op) -> impl Future<Output = Result<OpResult, Error>> {

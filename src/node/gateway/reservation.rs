@@ -1,7 +1,7 @@
 //! Reserves the etcd layer's key range, on the first call from an etcd client or the first write from a tool.
 //!
 //! Invariant: the reservation hides no acknowledged client write. The range is scanned for keys while its first row is
-//! locked. A client's write is acknowledged only after a read of that row (`Gateway::guard_reserved_range`), and reads
+//! locked. A client's write is acknowledged only after a read of that row (`Gateway::guard_etcd_range`), and reads
 //! wait for locks. So either that read precedes the lock and the scan finds the write, or the read finds the
 //! reservation (test `the_reservation_hides_no_write_that_races_with_it`).
 

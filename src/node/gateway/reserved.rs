@@ -21,7 +21,7 @@ use crate::{
 
 /// Returns whether `page`, from a scan that overlaps the etcd layer's reserved key range, may reveal something about
 /// that range.
-fn may_reveal_reserved(page: &ScanPage) -> bool {
+fn may_reveal_etcd_range(page: &ScanPage) -> bool {
     // A page that only counts keys has no rows. Without a `next` key either, the counted keys may extend into the
     // reserved range.
     let may_count_reserved = page.rows.is_empty() && page.count > 0 && page.next.is_none();
@@ -51,7 +51,7 @@ impl Gateway {
     }
 
     /// Returns whether the ascending `parts` overlap the etcd layer's range and this caller has no access to it.
-    pub(super) fn needs_reserved_check(&self, parts: &[KeyRange]) -> bool {
+    pub(super) fn may_overlap_hidden_etcd_range(&self, parts: &[KeyRange]) -> bool {
         !self.has_etcd_access && overlaps_reserved(parts)
     }
 
@@ -61,15 +61,15 @@ impl Gateway {
     }
 
     /// Returns whether `page` must be discarded because it may reveal the etcd layer's reserved range. `needs_check` is
-    /// the result of [`Self::needs_reserved_check`] for the scan. The caller repeats the scan, which then stops before
+    /// the result of [`Self::may_overlap_hidden_etcd_range`] for the scan. The caller repeats the scan, which then stops before
     /// that range.
     pub(super) async fn must_discard_page(&self, needs_check: bool, page: &ScanPage) -> Result<bool, Error> {
-        if needs_check && may_reveal_reserved(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
+        if needs_check && may_reveal_etcd_range(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
     }
 
     /// Runs a `request` that uses a key in the etcd layer's range. For an ordinary client, it fails if the range is
     /// reserved. The future is boxed, so that the futures of all other requests stay small.
-    pub(super) fn guard_reserved_range<T, F: Future<Output = Result<T, Error>>>(
+    pub(super) fn guard_etcd_range<T, F: Future<Output = Result<T, Error>>>(
         &self,
         may_write: bool,
         request: impl FnOnce() -> F,
@@ -105,7 +105,7 @@ impl Gateway {
     }
 
     /// Removes the etcd layer's range from an export `page` if it is reserved, as if the key space ended before it.
-    pub(super) async fn hide_reserved_in_export(&self, mut page: Exported) -> Result<Exported, Error> {
+    pub(super) async fn hide_etcd_range_in_export(&self, mut page: Exported) -> Result<Exported, Error> {
         let kept = page.rows.partition_point(|(key, _)| !is_reserved_key(key));
         let continues_inside = page.next.as_ref().is_some_and(|(key, _)| is_reserved_key(key));
         let ends_inside = is_reserved_key(&page.end);
@@ -127,7 +127,7 @@ impl Gateway {
     }
 
     /// Deletes the keys in the ascending `ranges`, except for the rows of the etcd layer.
-    pub(super) async fn delete_unreserved(&self, ranges: &[KeyRange]) -> Result<(), Error> {
+    pub(super) async fn delete_outside_etcd_range(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         self.router.delete_ranges(&Vec::from_iter(ranges.iter().filter_map(part_before_reserved))).await?;
         let Some(inside) = ranges.last().and_then(part_in_reserved) else { return Ok(()) };
         self.router.delete_unless_reserved(inside).await.map_err(|error| error.partially_applied(PARTLY_DELETED))

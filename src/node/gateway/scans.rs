@@ -58,10 +58,10 @@ impl Gateway {
             let mut ranges = self.readable_ranges(range.clone())?;
             // Check up front whether the etcd layer's range is reserved. Otherwise all its rows would be read only to
             // be discarded.
-            if self.needs_reserved_check(&ranges) && self.router.is_reserved().await? {
+            if self.may_overlap_hidden_etcd_range(&ranges) && self.router.is_reserved().await? {
                 ranges = self.readable_ranges(range.clone())?;
             }
-            let needs_check = self.needs_reserved_check(&ranges);
+            let needs_check = self.may_overlap_hidden_etcd_range(&ranges);
             let subject = KeyAndSize(range.start.clone().into(), 0);
             let scan = self.read_ranges_atomically(ranges, ScanSelection::filtered_keys(filter)).boxed();
             let found = self.measure_with_key("scan", subject, ScanPage::bytes, scan).await?;
@@ -79,7 +79,7 @@ impl Gateway {
     ) -> Result<ScanPage, Error> {
         loop {
             let ranges = self.readable_ranges(range.clone())?;
-            let needs_check = self.needs_reserved_check(&ranges);
+            let needs_check = self.may_overlap_hidden_etcd_range(&ranges);
             let page = self.scan_first_range(isolation, ranges, selection).await?;
             if !self.must_discard_page(needs_check, &page).await? {
                 return Ok(page);

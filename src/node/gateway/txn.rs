@@ -22,7 +22,7 @@ use crate::{
 
 /// Maximum size in bytes up to which an administrator's transaction on the etcd layer's rows may use the space that is
 /// kept in reserve on a full disk.
-const RESERVE_TXN_BYTES_MAX: usize = 1 << 10;
+const DISK_RESERVE_TXN_BYTES_MAX: usize = 1 << 10;
 
 /// Keys that a transaction has locked. Dropping this value releases the locks.
 pub struct LockedKeys {
@@ -60,7 +60,7 @@ impl Gateway {
     ) -> Result<ProgramResult, Error> {
         let id = id.map(|id| self.scope_write_id(id, program.uses().map(|(key, _)| key.len()).max().unwrap_or(0)));
         if self.has_etcd_access && program.uses().any(|(key, _)| is_reserved_key(key)) {
-            return Box::pin(self.transact_for_tool(program, id)).await;
+            return Box::pin(self.transact_for_admin_tool(program, id)).await;
         }
         let txn = self.transactions.prepare(program, id, CommitSizeLimit::Small, |program, uses| {
             self.check_program(program, uses, keys_max)
@@ -71,16 +71,16 @@ impl Gateway {
             self.measure_with_key("txn", subject, |result: &ProgramResult| encoded_bytes(result), self.transactions.run(&txn))
         };
         if txn.keys().any(|key| is_reserved_key(key)) {
-            return self.guard_reserved_range(may_write(), send).await;
+            return self.guard_etcd_range(may_write(), send).await;
         }
         send().await
     }
 
     /// Runs a transaction on the rows of the etcd layer for an administrative tool, such as `matrixkv ctl`.
-    async fn transact_for_tool(&self, program: Program, id: Option<WriteId>) -> Result<ProgramResult, Error> {
+    async fn transact_for_admin_tool(&self, program: Program, id: Option<WriteId>) -> Result<ProgramResult, Error> {
         // Let small transactions use the disk's reserved space. An administrator who deletes an etcd keyspace to free a
         // full disk must first write that keyspace's metadata row.
-        let may_use_reserve = program.bytes() <= RESERVE_TXN_BYTES_MAX;
+        let may_use_reserve = program.bytes() <= DISK_RESERVE_TXN_BYTES_MAX;
         let steps = program.then.len();
         let program = match self.router.keyspaces() {
             Some(keyspaces) => keyspaces.fence_writers(program),
@@ -99,7 +99,7 @@ impl Gateway {
             }
         };
         let mut result = self
-            .guard_reserved_range(may_write, || self.measure_with_key("txn", subject, encoded_bytes, request))
+            .guard_etcd_range(may_write, || self.measure_with_key("txn", subject, encoded_bytes, request))
             .await?;
         // Drop the results of the steps that `fence_writers` appended to the program. The client did not send those
         // steps, and expects no results for them.
@@ -133,7 +133,7 @@ impl Gateway {
         let read = || {
             self.measure_with_key("txn", subject, encoded_bytes, self.transactions.read_atomically(&keys, wants_time))
         };
-        let observed = if has_reserved_key(&keys) { self.guard_reserved_range(false, read).await? } else { read().await? };
+        let observed = if has_reserved_key(&keys) { self.guard_etcd_range(false, read).await? } else { read().await? };
         Ok(keys.into_iter().map(|(key, _)| key).zip(observed).collect())
     }
 
@@ -148,7 +148,7 @@ impl Gateway {
         let is_guarded = has_reserved_key(&uses);
         let deadline = self.transactions.deadline();
         let lock = || self.measure_with_key("hold", subject, |_| 0, self.transactions.lock(uses, deadline));
-        let locks = if is_guarded { self.guard_reserved_range(false, lock).await? } else { lock().await? };
+        let locks = if is_guarded { self.guard_etcd_range(false, lock).await? } else { lock().await? };
         Ok(LockedKeys { gateway: self.clone(), locks })
     }
 
@@ -178,7 +178,7 @@ impl Gateway {
         let is_guarded = is_reserved_key(&key);
         let swap = self.transactions.swap(key, revision, program);
         let send = || self.measure_with_key(kind, subject, |_| 0, swap);
-        if is_guarded { self.guard_reserved_range(true, send).await } else { send().await }
+        if is_guarded { self.guard_etcd_range(true, send).await } else { send().await }
     }
 
     /// Checks the caller's permissions and the limits on key count and length. Each key is paired with whether it may
@@ -202,7 +202,7 @@ impl LockedKeys {
     /// Returns the state of the keys at the time they were locked. It must not be shown to a client until
     /// [`Self::commit`] has succeeded, because only that proves that the locks were held throughout.
     pub fn observed(&self) -> &BTreeMap<Bytes, ObservedKey> {
-        &self.locks.seen
+        &self.locks.observed
     }
 
     /// Applies `changes` and releases all locks. Success also proves that the locks were held throughout.

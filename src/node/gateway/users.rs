@@ -16,9 +16,9 @@ use super::Admin;
 use crate::error::Error;
 
 /// Interval at which a node is polled for whether it has received a user change.
-const POLICY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const USER_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for one poll of whether a node has received a user change.
-const POLICY_POLL_TIMEOUT: Duration = Duration::from_millis(500);
+const USER_CHANGE_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Admin {
     /// Returns all users of the cluster.
@@ -65,7 +65,7 @@ impl Admin {
                 if let Ok(stamp) = self.router.policy_stamp().await {
                     return stamp;
                 }
-                self.env.sleep(POLICY_POLL_INTERVAL).await;
+                self.env.sleep(USER_CHANGE_POLL_INTERVAL).await;
             }
         };
         let stamp = within(&self.env, remaining(), stamp).await;
@@ -76,7 +76,7 @@ impl Admin {
         }
         let polls = nodes.into_iter().map(async |(address, (store, name))| {
             let knows = match stamp {
-                Some(stamp) => within(&self.env, remaining(), self.await_policy(store, &address, stamp)).await == Some(true),
+                Some(stamp) => within(&self.env, remaining(), self.wait_for_user_change(store, &address, stamp)).await == Some(true),
                 None => false,
             };
             probe!(Users, !knows, "a change of the users is answered before all nodes know it");
@@ -87,16 +87,16 @@ impl Admin {
 
     /// Waits until the node at `address` has the version of the users and settings that `stamp` identifies. Returns
     /// false if the node is down.
-    async fn await_policy(&self, store: StoreId, address: &str, stamp: u64) -> bool {
+    async fn wait_for_user_change(&self, store: StoreId, address: &str, stamp: u64) -> bool {
         let rpc = self.router.rpc();
         loop {
             match rpc
-                .call(Channel::Client, address, Request::KnowsPolicy(stamp), rpc.extend_timeout(POLICY_POLL_TIMEOUT))
+                .call(Channel::Client, address, Request::KnowsPolicy(stamp), rpc.extend_timeout(USER_CHANGE_POLL_TIMEOUT))
                 .await
             {
                 Ok(Response::KnowsPolicy(true)) => return true,
                 Err(_) if self.router.is_silent(store) => return false,
-                _ => self.env.sleep(POLICY_POLL_INTERVAL).await,
+                _ => self.env.sleep(USER_CHANGE_POLL_INTERVAL).await,
             }
         }
     }

@@ -33,7 +33,7 @@ use super::{
     metered::{MeteredStream, READ_BUFFER_BYTES_MIN, ReadBufferPools},
     port_type::PortType,
     shared_body::SharedRequestBody,
-    timer::EnvTimer,
+    timer::PlatformTimer,
 };
 use crate::{
     budget::PoolExhausted,
@@ -46,7 +46,7 @@ use crate::{
 /// unknown.
 const IDLE_SHUTDOWN_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a request's headers on a spare connection (one accepted beyond the limits, for health probes).
-const SPARE_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+const OVER_LIMIT_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The HTTP server state that all connections of a port share.
 pub(super) struct Http1Server {
@@ -94,7 +94,7 @@ struct Http1Connection<'a, H> {
     client: &'a str,
     handler: &'a H,
     progress: &'a Arc<RequestProgress>,
-    is_spare: bool,
+    is_over_limit: bool,
     /// Set by a response that takes over the connection: its writer, its encoded head, and whether its body is chunked.
     takeover: OnceLock<(Takeover, Vec<u8>, bool)>,
 }
@@ -125,20 +125,20 @@ impl Http1Server {
         let Connection { stream, env, signals, client, .. } = &mut connection;
         let limits = &self.limits;
         let progress = stream.progress().clone();
-        let is_spare = signals.evicted.is_some();
+        let is_over_limit = signals.evicted.is_some();
         let exchange = Http1Connection {
             server: &self,
             env,
             client,
             handler: &handler,
             progress: &progress,
-            is_spare,
+            is_over_limit,
             takeover: OnceLock::new(),
         };
         // hyper's header timeout also runs while a connection is idle, so it is set only where idle connections should
         // close. The guarded stream times out partial headers in any case.
-        let idle_max = if is_spare {
-            Some(limits.header_timeout.min(SPARE_HEADER_TIMEOUT))
+        let idle_max = if is_over_limit {
+            Some(limits.header_timeout.min(OVER_LIMIT_HEADER_TIMEOUT))
         } else {
             self.keep_alive.is_some().then_some(limits.header_timeout)
         };
@@ -146,9 +146,9 @@ impl Http1Server {
         let result = {
             let service = service_fn(|request| exchange.respond(request).map(Ok::<_, Infallible>));
             let served = http1::Builder::new()
-                .timer(EnvTimer(env.clone()))
+                .timer(PlatformTimer(env.clone()))
                 .header_read_timeout(idle_max)
-                .keep_alive(!is_spare)
+                .keep_alive(!is_over_limit)
                 .max_headers(limits.headers_max)
                 .max_header_size(limits.header_bytes_max)
                 .max_buf_size(limits.header_bytes_max.max(READ_BUFFER_BYTES_MIN))
@@ -164,13 +164,13 @@ impl Http1Server {
             };
             tokio::select! {
                 biased;
-                result = until_set(&exchange.takeover, served.as_mut()) => result,
+                result = poll_until_set(&exchange.takeover, served.as_mut()) => result,
                 () = stopped => {
                     served.as_mut().graceful_shutdown();
-                    until_set(&exchange.takeover, served).await
+                    poll_until_set(&exchange.takeover, served).await
                 }
                 () = signals.evicted() => match progress.is_in_request() {
-                    true => until_set(&exchange.takeover, served).await,
+                    true => poll_until_set(&exchange.takeover, served).await,
                     false => Ok(()),
                 },
                 () = handler.close_requested() => return,
@@ -210,7 +210,7 @@ impl<H: Handler> Http1Connection<'_, H> {
         let shared_body = (!body.is_end_stream()).then(|| SharedRequestBody::new(body));
         let mut refusal = self.server.browsers.reject_if_foreign(self.env, self.server.port_type, self.client, &head);
         let request = Request::from_parts(head, shared_body.clone().map_or_else(Body::empty, Body::new));
-        if refusal.is_none() && self.is_spare {
+        if refusal.is_none() && self.is_over_limit {
             refusal = self.handler.refuse_unless_probe(&request, too_many_connections());
         }
         self.progress.set_cancel_on_close(self.handler.cancels_on_close(&request));
@@ -238,7 +238,7 @@ impl<H: Handler> Http1Connection<'_, H> {
         self.progress.set_streaming(response.body().size_hint().exact().is_none());
         // Also announce the close during a shutdown. Otherwise a client's pool would reuse the connection until it
         // breaks in the middle of a write.
-        if !can_keep_alive || self.is_spare || self.server.status.is_stopping() {
+        if !can_keep_alive || self.is_over_limit || self.server.status.is_stopping() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if wants_keep_alive
@@ -273,7 +273,7 @@ fn keep_alive(limits: &Limits) -> HeaderValue {
 }
 
 /// Polls `connection` until it finishes, or until its handler has set `cell`.
-fn until_set<T>(
+fn poll_until_set<T>(
     cell: &OnceLock<T>,
     mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
 ) -> impl Future<Output = hyper::Result<()>> {

@@ -104,7 +104,7 @@ struct CallExecutor {
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CallExecutor {
     fn execute(&self, call: F) {
-        (self.spawn)(Box::pin(Call { guard: BreaksConnection(Some(self.is_broken.clone())), call }));
+        (self.spawn)(Box::pin(Call { guard: BreakConnectionOnDrop(Some(self.is_broken.clone())), call }));
     }
 }
 
@@ -114,16 +114,16 @@ pin_project! {
     /// broken connection.
     struct Call<F> {
         // Fields are dropped in order, so the guard breaks the connection before `h2` can reset the call.
-        guard: BreaksConnection,
+        guard: BreakConnectionOnDrop,
         #[pin]
         call: F,
     }
 }
 
 /// Marks the connection as broken when dropped. Disarmed with `None` once the call has completed.
-struct BreaksConnection(Option<Arc<AtomicBool>>);
+struct BreakConnectionOnDrop(Option<Arc<AtomicBool>>);
 
-impl Drop for BreaksConnection {
+impl Drop for BreakConnectionOnDrop {
     fn drop(&mut self) {
         if let Some(is_broken) = &self.0 {
             is_broken.store(true, SeqCst);

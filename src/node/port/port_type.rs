@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_ports_leave_the_reserved_descriptors() {
+    fn ports_at_their_connection_limits_leave_the_reserved_file_descriptors() {
         for (has_redis, has_etcd) in [(false, false), (true, false), (false, true), (true, true)] {
             let address = |is_open: bool| is_open.then(String::new);
             let config = Config { redis_addr: address(has_redis), etcd_addr: address(has_etcd), ..Config::default() };

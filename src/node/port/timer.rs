@@ -14,11 +14,11 @@ use matrixkv_env::Platform;
 /// A hyper timer that sleeps on the [`Platform`]'s clock. Its `Instant`s need not match that clock, because hyper only
 /// compares them with each other.
 #[derive(Clone)]
-pub(super) struct EnvTimer(pub Platform);
+pub(super) struct PlatformTimer(pub Platform);
 
-struct EnvSleep(Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>);
+struct PlatformSleep(Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>);
 
-impl Future for EnvSleep {
+impl Future for PlatformSleep {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
@@ -26,11 +26,11 @@ impl Future for EnvSleep {
     }
 }
 
-impl Sleep for EnvSleep {}
+impl Sleep for PlatformSleep {}
 
-impl Timer for EnvTimer {
+impl Timer for PlatformTimer {
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
-        Box::pin(EnvSleep(Mutex::new(Box::pin(self.0.sleep(duration)))))
+        Box::pin(PlatformSleep(Mutex::new(Box::pin(self.0.sleep(duration)))))
     }
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {

@@ -47,7 +47,7 @@ impl RequestOrigin {
 }
 
 /// The key of an admission queue: the target store, and whether the queue is for reads.
-type AdmissionLane = (StoreId, bool);
+type AdmissionQueueKey = (StoreId, bool);
 
 /// The admission queue for one store's reads or writes, with start-time fair queueing.
 #[derive(Default)]
@@ -68,18 +68,18 @@ struct FairQueue {
 
 /// The admission queues that have a request in flight.
 #[derive(Clone, Default)]
-pub(super) struct AdmissionControl(Arc<Mutex<BTreeMap<AdmissionLane, FairQueue>>>);
+pub(super) struct AdmissionControl(Arc<Mutex<BTreeMap<AdmissionQueueKey, FairQueue>>>);
 
 /// An admitted request's share of its queue's byte budget, released on drop.
 pub(super) struct AdmissionPermit {
     admission: AdmissionControl,
-    lane: AdmissionLane,
+    queue_key: AdmissionQueueKey,
     cost: u64,
 }
 
 impl Drop for AdmissionPermit {
     fn drop(&mut self) {
-        self.admission.release(self.lane, self.cost);
+        self.admission.release(self.queue_key, self.cost);
     }
 }
 
@@ -94,7 +94,7 @@ impl AdmissionControl {
     /// room.
     fn enqueue(
         &self,
-        queue_key: AdmissionLane,
+        queue_key: AdmissionQueueKey,
         origin: RequestOrigin,
         cost: u64,
         budget: u64,
@@ -113,7 +113,7 @@ impl AdmissionControl {
     }
 
     /// Returns `cost` bytes to the queue's budget, and admits the waiting requests that fit.
-    fn release(&self, queue_key: AdmissionLane, cost: u64) {
+    fn release(&self, queue_key: AdmissionQueueKey, cost: u64) {
         let mut admitted = Vec::new();
         {
             let mut queues = lock(&self.0);
@@ -149,7 +149,7 @@ impl AdmissionControl {
         }
         // Send outside the lock: a permit whose receiver is gone is dropped here, and its release takes the lock.
         for (sender, cost) in admitted {
-            drop(sender.send(AdmissionPermit { admission: self.clone(), lane: queue_key, cost }));
+            drop(sender.send(AdmissionPermit { admission: self.clone(), queue_key, cost }));
         }
     }
 }
@@ -178,7 +178,7 @@ impl Router {
     /// Returns an overload message if the wait times out.
     pub(super) async fn admit(
         &self,
-        queue_key: AdmissionLane,
+        queue_key: AdmissionQueueKey,
         origin: RequestOrigin,
         cost: u64,
         remaining: Duration,

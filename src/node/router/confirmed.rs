@@ -79,7 +79,7 @@ impl Router {
         op: Op,
         freshness: Freshness,
     ) -> Result<StaleRead<OpResult>, Error> {
-        if let Some((route, peer, address, as_of)) = self.recent_replica(&op, freshness) {
+        if let Some((route, peer, address, as_of)) = self.fresh_local_replica(&op, freshness) {
             let mut retry_state = RetryState { is_local: true, ..RetryState::new(origin, self.env.now()) };
             match self.try_peer(&op, &route, peer, &address, &mut retry_state, self.deadline).await {
                 AttemptOutcome::Done(rows) => return Ok(StaleRead { rows, as_of: Some(as_of) }),
@@ -93,7 +93,7 @@ impl Router {
 
     /// Returns this node's voter for `op` if its last linearizable read is recent enough for `freshness`, with its route,
     /// its address and the start time of that read. Starts another such read in the background when one is due.
-    fn recent_replica(&self, op: &Op, freshness: Freshness) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
+    fn fresh_local_replica(&self, op: &Op, freshness: Freshness) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);
         let route = state.cache.find_before_arc(op.key())?.clone();

@@ -79,7 +79,7 @@ pub(super) fn is_commit(op: &Op) -> bool {
     matches!(op, Op::Txn(step) if matches!(**step, TxnOp::Decide(..) | TxnOp::Commit(..)))
 }
 
-pub(super) fn is_inquiry(op: &Op) -> bool {
+pub(super) fn is_txn_outcome_query(op: &Op) -> bool {
     matches!(op, Op::Txn(step) if matches!(**step, TxnOp::Inquire(..)))
 }
 

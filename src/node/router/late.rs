@@ -46,7 +46,7 @@ impl RetryState {
     /// Returns whether `op` may be hedged, so that further attempts run in parallel with the current one.
     pub(super) fn may_hedge(&self, op: &Op) -> bool {
         planted!(EndLateReads, return false);
-        op.is_read() && self.hedged < HEDGED_ATTEMPTS_MAX
+        op.is_read() && self.hedged_attempts < HEDGED_ATTEMPTS_MAX
     }
 }
 
@@ -70,7 +70,7 @@ impl RouterState {
         retry_state: &RetryState,
         now: Instant,
     ) -> Option<Peer> {
-        let late = retry_state.hedged_store.or(self.slow_store(now))?;
+        let late = retry_state.late_attempt_store.or(self.slow_store(now))?;
         let is_other = |peer: &Peer| peer.store != late;
         // Followers refuse some reads, such as that of a locked key, so the slow store still gets every third attempt.
         if usual.as_ref().is_some_and(is_other) || !op.allows_follower_read() || retry_state.retry_count % 3 == 2 {
@@ -117,7 +117,7 @@ impl Router {
                     self.refresh_routes();
                 }
                 let mut hedged =
-                    RetryState { hedged_store: retry_state.hedged_store.or(Some(store)), ..retry_state.hedged(error) };
+                    RetryState { late_attempt_store: retry_state.late_attempt_store.or(Some(store)), ..retry_state.hedged(error) };
                 let outcome = self.retry_loop(op, deadline, Duration::MAX, &mut hedged).await;
                 if outcome.is_ok() && hedged.store != store {
                     lock(&self.state).slow_read_store = Some((store, self.env.now() + SLOW_STORE_AVOID_TIME));

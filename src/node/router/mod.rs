@@ -66,7 +66,7 @@ use matrixkv_base::{
     wire::{DataReply, DataRequest, Forwarded, Op, RangeReply, Refusal, RefusalCause, Response},
 };
 use matrixkv_env::{Backoff, Channel, Platform};
-pub(crate) use parts::{PageRequest, RevisionNeed, ScanPart};
+pub(crate) use parts::{PageRequest, RevisionRequirement, ScanPart};
 use piggyback::Piggyback;
 use pings::PingTracker;
 pub use prophet::ProphetClient;
@@ -107,7 +107,7 @@ const ATTEMPTS_PER_BACKOFF: u32 = 4;
 /// How many attempts at an export's next page go to the store that served its earlier pages, if that store no longer
 /// has a replica of the shard. That store may be dead, so later attempts go to a current replica, which reports that
 /// the export has expired.
-const FORMER_VIEW_HOLDER_ATTEMPTS: u32 = 2;
+const FORMER_EXPORT_STORE_ATTEMPTS: u32 = 2;
 
 const NOT_REGISTERED: &str = "this node is not registered with Prophet yet";
 
@@ -615,7 +615,7 @@ impl Router {
         buggify!(
             Transactions,
             "txn-forgotten",
-            faults::is_inquiry(op),
+            faults::is_txn_outcome_query(op),
             return AttemptOutcome::Done(faults::forgotten_txn_response())
         );
         match reply {
@@ -714,7 +714,7 @@ impl Router {
         let route = state.cache.find_before_arc(op.key())?.clone();
         let holder = holder.and_then(|store| {
             let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
-            route.shard.peer_on(store).copied().or((retry_state.retry_count < FORMER_VIEW_HOLDER_ATTEMPTS).then_some(former))
+            route.shard.peer_on(store).copied().or((retry_state.retry_count < FORMER_EXPORT_STORE_ATTEMPTS).then_some(former))
         });
         let usual = self.local_voter_for_read(&state, &route, op, now).or(route.leader);
         let peer = match holder.or_else(|| state.alternative_read_replica(&route, usual, op, retry_state, now)).or(usual) {

@@ -26,10 +26,10 @@ pub(crate) struct PageRequest {
 
 /// Whether a scan's page must carry its shard's revision, which is needed to check the page for changes later.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RevisionNeed {
+pub(crate) enum RevisionRequirement {
     None,
     /// Fetch the revision only if that needs no extra request.
-    IfFree,
+    IfNoExtraRequest,
     Needed,
 }
 
@@ -58,17 +58,17 @@ impl Router {
         &self,
         origin: RequestOrigin,
         request: PageRequest,
-        revision_need: RevisionNeed,
+        revision_need: RevisionRequirement,
     ) -> Result<ScanPart, Error> {
         let PageRequest { range, order, rows_max, bytes_max, detail } = request;
-        let is_part = revision_need != RevisionNeed::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
+        let is_part = revision_need != RevisionRequirement::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
         let mut requested = range.clone();
         loop {
             if order == Order::Descending {
                 requested.start = self.routes().last_boundary(&requested);
             }
             let mut revision = None;
-            if revision_need == RevisionNeed::Needed && !is_part {
+            if revision_need == RevisionRequirement::Needed && !is_part {
                 revision = Some(self.list(&requested, 0).await?.span.revision);
             }
             let op = Op::Scan { range: requested.clone(), rows_max, bytes_max, detail, order, is_part };

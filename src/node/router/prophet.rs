@@ -198,7 +198,7 @@ let names = names.join(", ");
             self.adapt_timeout(started_at, timeout);
             match response {
                 Ok(found) if found.members.is_empty() => reason = format!("{url} is not a member yet"),
-                Ok(found) if self.is_led_by_gone_store(&found) => reason = format!("the leader of {url} was given up"),
+                Ok(found) if self.is_led_by_removed_or_lost_store(&found) => reason = format!("the leader of {url} was given up"),
                 Ok(found) if cluster.is_none() || found.cluster == cluster => {
                     cluster = found.cluster;
                     first.get_or_insert(found);
@@ -221,7 +221,7 @@ let names = names.join(", ");
 
     /// Returns whether the discovered Prophet leader is on a removed or lost store. Former members on such stores can
     /// elect a leader among themselves, and following it would keep this node from finding the real members.
-    fn is_led_by_gone_store(&self, found: &DiscoveredMembers) -> bool {
+    fn is_led_by_removed_or_lost_store(&self, found: &DiscoveredMembers) -> bool {
         planted!(ListenToGivenUp, return false);
         let address_book = self.address_book.lock().expect("no holder panics");
         found.members.iter().any(|member| member.id == found.leader && address_book.is_gone(member.node))

@@ -41,7 +41,7 @@ const RELAYS_PER_ROUND: usize = 3;
 const SEARCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of ping rounds that must find a relay before the relaying is logged. Brief relaying is normal while
 /// reconnecting to a restarted node.
-const LOG_AFTER_ROUNDS: u32 = 4;
+const RELAYED_ROUNDS_BEFORE_LOGGING: u32 = 4;
 
 /// Makes calls on one channel, and relays them through another store if the direct link is down. Cheap to clone.
 #[derive(Clone)]
@@ -103,7 +103,7 @@ impl RelayClient {
         timeout: Duration,
         cancel: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
-        if self.has_only_gone_stores(address) {
+        if self.has_only_removed_or_lost_stores(address) {
             return Err(CallError::NotSent);
         }
         probe!(
@@ -123,7 +123,7 @@ impl RelayClient {
 
     /// Returns whether all known nodes at `address` are removed or lost. This node would drop a direct response from
     /// such a store, but a relay with stale information would pass it on.
-    fn has_only_gone_stores(&self, address: &str) -> bool {
+    fn has_only_removed_or_lost_stores(&self, address: &str) -> bool {
         let address_book = self.address_book();
         let mut nodes = address_book.nodes_at(self.0.channel, address).peekable();
         nodes.peek().is_some() && nodes.all(|node| address_book.is_gone(node))
@@ -154,7 +154,7 @@ impl RelayClient {
         if self
             .searches()
             .remove(&address)
-            .is_some_and(|search| search.via.is_some() && search.successful_rounds >= LOG_AFTER_ROUNDS)
+            .is_some_and(|search| search.via.is_some() && search.successful_rounds >= RELAYED_ROUNDS_BEFORE_LOGGING)
         {
             log::info!(address, "requests take the direct way again");
         }
@@ -219,7 +219,7 @@ impl RelayClient {
         let search = searches.get_mut(address).expect("only its own task ends a search");
         let is_new = search.via.is_none() && via.is_some();
         search.successful_rounds += u32::from(via.is_some());
-        if via.is_some() && search.successful_rounds == LOG_AFTER_ROUNDS {
+        if via.is_some() && search.successful_rounds == RELAYED_ROUNDS_BEFORE_LOGGING {
             log::warn!(address, via, "an address does not answer directly: requests go through another node");
         }
         search.via = via;

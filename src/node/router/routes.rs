@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_merged_shard_never_comes_back() {
+    fn stale_route_of_a_merged_shard_is_not_cached_again() {
         let mut cache = RouteCache::default();
         let right = route(2, "m", "t", 2, 9, Some(2));
         assert!(cache.insert_if_newer(&route(1, "", "m", 2, 5, Some(1))) && cache.insert_if_newer(&right));

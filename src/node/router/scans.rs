@@ -10,7 +10,7 @@ use matrixkv_base::{
     wire::{Found, Op, RangeOp, RangeReply, ScanDetail, Span},
 };
 
-use super::{OpResult, PageRequest, RequestOrigin, RevisionNeed, Router};
+use super::{OpResult, PageRequest, RequestOrigin, RevisionRequirement, Router};
 use crate::{budget::PAGE_BYTES_MAX, error::Error};
 
 /// Maximum number of keys that a store counts per request, so that a long count does not block other scans.
@@ -182,7 +182,7 @@ impl Router {
         detail: ScanDetail,
     ) -> Result<ScanPage, Error> {
         let request = PageRequest { range, order: Order::Descending, rows_max, bytes_max, detail };
-        let part = self.read_part(origin, request, RevisionNeed::None).await?;
+        let part = self.read_part(origin, request, RevisionRequirement::None).await?;
         Ok(ScanPage::from_rows(part.rows, part.next))
     }
 }

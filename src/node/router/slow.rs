@@ -34,9 +34,9 @@ pub(super) struct RetryState {
     /// [`matrixkv_base::wire::DataRequest::is_local`].
     pub is_local: bool,
     /// For a hedged read, the store at which the original attempt is still in flight.
-    pub hedged_store: Option<StoreId>,
+    pub late_attempt_store: Option<StoreId>,
     /// For a hedged read, the number of earlier attempts that are still in flight.
-    pub hedged: u8,
+    pub hedged_attempts: u8,
     /// How long the last attempt waited in the admission queue.
     pub queue_time: Duration,
     /// The store that the last attempt was sent to.
@@ -56,8 +56,8 @@ impl RetryState {
             last_error: None,
             origin,
             is_local: false,
-            hedged_store: None,
-            hedged: 0,
+            late_attempt_store: None,
+            hedged_attempts: 0,
             queue_time,
             store,
         }
@@ -70,7 +70,7 @@ impl RetryState {
             retry_count: self.retry_count + 1,
             last_error: Some(error),
             is_local: false,
-            hedged: self.hedged + 1,
+            hedged_attempts: self.hedged_attempts + 1,
             ..*self
         }
     }

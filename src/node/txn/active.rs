@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_skip_fences_and_colliding_primary_keys() {
+    fn txn_numbers_skip_rejected_numbers_and_colliding_primary_keys() {
         let first_primary = ActiveAttempts::default().begin(STORE, &[KEY], 0, 100).primary;
         let mut active = ActiveAttempts::default();
         assert_eq!(active.begin(STORE, &[KEY, (first_primary, ())], 0, 100).id.number, 2);

@@ -75,10 +75,10 @@ pub struct UnlockedRead {
 }
 
 /// The state of all requested keys, or the reason why reading or locking them stopped early.
-type GatherResult = Result<Vec<ObservedKey>, GatherStop>;
+type GatherResult = Result<Vec<ObservedKey>, GatherStopReason>;
 
 /// The reason why a read or lock request returned no keys.
-enum GatherStop {
+enum GatherStopReason {
     /// The shard returned something other than the keys, such as a conflict.
     Reply(TxnReply),
     /// The request that starts at this key is making no progress, while the attempt may hold locks on other keys.
@@ -174,29 +174,29 @@ impl Transactions {
                 // A shard has already seen this sequence number of the client's session, so the request is a retry.
                 // Every written shard records the number, but only the first stores the results. Lock again in key
                 // order to reach that shard first.
-                Err(GatherStop::Reply(TxnReply::Remembered(_)))
+                Err(GatherStopReason::Reply(TxnReply::Remembered(_)))
                     if !waits_for_locks && id.is_some_and(|(_, id)| !id.is_kept_in_row()) =>
                 {
                     waits_for_locks = true;
                 }
-                Err(GatherStop::Reply(TxnReply::Remembered(recorded))) => {
+                Err(GatherStopReason::Reply(TxnReply::Remembered(recorded))) => {
                     return Ok(LockOutcome::AlreadyExecuted(EarlierResult {
                         conditions_held: recorded.is_done,
                         replay: None,
                     }));
                 }
-                Err(GatherStop::Reply(TxnReply::Replayed(conditions_held, replay))) => {
+                Err(GatherStopReason::Reply(TxnReply::Replayed(conditions_held, replay))) => {
                     probe!(Transactions, "the retry of a transaction meets the result of its first try");
                     return Ok(LockOutcome::AlreadyExecuted(EarlierResult { conditions_held, replay: Some(replay) }));
                 }
-                Err(GatherStop::Reply(TxnReply::Fenced(fence))) => self.advance_past_fence(fence),
-                Err(GatherStop::Reply(TxnReply::Conflict)) => {
+                Err(GatherStopReason::Reply(TxnReply::Fenced(fence))) => self.advance_past_fence(fence),
+                Err(GatherStopReason::Reply(TxnReply::Conflict)) => {
                     probe!(Transactions, "a transaction meets another one and takes its keys in order");
                     self.metrics.record_transaction_event("conflict");
                     waits_for_locks = true;
                     planted!(SecondTryNoWait, waits_for_locks = false);
                 }
-                Err(GatherStop::Stalled(key)) => {
+                Err(GatherStopReason::Stalled(key)) => {
                     drop((attempt, memory));
                     Box::pin(self.stalls.wait_for_key(&key, self.lock_wait_deadline(deadline))).await?;
                     // Disable stall detection, since over very slow links every attempt would look stalled. Wait for
@@ -363,9 +363,9 @@ impl Transactions {
                 }
                 Ok(Some((other, earlier))) => {
                     mark_locked(part, earlier.may_have_happened());
-                    Some(Ok(Err(GatherStop::Reply(other))))
+                    Some(Ok(Err(GatherStopReason::Reply(other))))
                 }
-                Ok(None) => Some(Ok(Err(GatherStop::Stalled(keys[part.start].0.clone())))),
+                Ok(None) => Some(Ok(Err(GatherStopReason::Stalled(keys[part.start].0.clone())))),
                 Err(error) => Some(Err(error)),
             };
             stop = stop.or(stop_reason);

@@ -12,9 +12,9 @@ use std::{
 use matrixkv_base::threshold::{Threshold, threshold};
 
 /// The number of access counters. Keys whose hashes collide share a counter, which inflates their counts only slightly.
-const COUNTERS: usize = 4096;
+const COUNTER_COUNT: usize = 4096;
 /// The number of accesses after which all counters are halved.
-const HALF_LIFE_USES: usize = 1024;
+const HALF_LIFE_ACCESSES: usize = 1024;
 /// By default, a transaction's first shard commits it. A later shard does so instead if one of its keys has this many
 /// times more recent accesses. Without this margin, nodes with slightly different counts would commit identical
 /// transactions in different shards, and those would all conflict.
@@ -31,7 +31,7 @@ pub(super) struct HotKeys {
 
 impl Default for HotKeys {
     fn default() -> HotKeys {
-        HotKeys { counters: vec![0; COUNTERS], uses: 0 }
+        HotKeys { counters: vec![0; COUNTER_COUNT], uses: 0 }
     }
 }
 
@@ -56,12 +56,12 @@ impl HotKeys {
     /// Counts an access to `key`, and returns its recent access count.
     fn record_access(&mut self, key: &[u8]) -> u32 {
         self.uses += 1;
-        if self.uses.is_multiple_of(HALF_LIFE_USES) {
+        if self.uses.is_multiple_of(HALF_LIFE_ACCESSES) {
             self.counters.iter_mut().for_each(|counter| *counter /= 2);
         }
         let mut hasher = DefaultHasher::new();
         hasher.write(key);
-        let counter = &mut self.counters[hasher.finish() as usize % COUNTERS];
+        let counter = &mut self.counters[hasher.finish() as usize % COUNTER_COUNT];
         *counter += 1;
         u32::from(*counter)
     }

@@ -20,7 +20,7 @@ pub(crate) struct HeldLocks {
     uses: Vec<(Bytes, KeyUse)>,
     /// The state of the keys when they were locked. It must not be revealed to a client until the commit has succeeded,
     /// because only that proves that the locks were held throughout.
-    pub seen: BTreeMap<Bytes, ObservedKey>,
+    pub observed: BTreeMap<Bytes, ObservedKey>,
     /// When the last key was locked.
     locked_at: Instant,
 }
@@ -29,22 +29,22 @@ impl Transactions {
     /// Locks and reads sorted keys, waiting for any that other transactions have locked.
     pub async fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> Result<HeldLocks, Error> {
         let may_grow = uses.iter().any(|(_, key_use)| key_use.may_write);
-        let (locked, seen) = self
+        let (locked, observed) = self
             .lock_all_without_id(LockPlan { uses: &uses, id: None, may_grow, waits_for_locks: false, deadline })
             .await?;
-        let seen = uses.iter().map(|(key, _)| key.clone()).zip(seen).collect();
-        Ok(HeldLocks { locked, uses, seen, locked_at: self.router.env().now() })
+        let observed = uses.iter().map(|(key, _)| key.clone()).zip(observed).collect();
+        Ok(HeldLocks { locked, uses, observed, locked_at: self.router.env().now() })
     }
 
     /// Commits `changes` and releases all locks. Success also proves that the locks were held until now. TTLs are
-    /// measured from when [`HeldLocks::seen`] was read, so that a slow script does not extend a TTL that it copies.
+    /// measured from when [`HeldLocks::observed`] was read, so that a slow script does not extend a TTL that it copies.
     pub async fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
-        let HeldLocks { locked, uses, seen, locked_at } = locks;
+        let HeldLocks { locked, uses, observed, locked_at } = locks;
         let elapsed = self.router.env().now().since(locked_at).as_millis() as u64;
-        let settlements = uses.into_iter().zip(seen.into_values()).map(|((key, key_use), seen)| {
+        let settlements = uses.into_iter().zip(observed.into_values()).map(|((key, key_use), observed)| {
             let change =
                 key_use.may_write.then(|| changes.remove(&key)).flatten().map(|change| change.after_elapsed(elapsed));
-            (key, change.map(|change| Effect::of(seen.revision, change)))
+            (key, change.map(|change| Effect::of(observed.revision, change)))
         });
         let settlements = settlements.collect();
         if !changes.is_empty() {

@@ -20,12 +20,12 @@ use crate::error::Error;
 
 /// The timeout for reading or locking the keys of a transaction that is attempted only once. It is short, so that if
 /// one shard is down, the caller (a Redis pipeline) still has time for its commands on other shards.
-const GATHER_TIMEOUT: Duration = Duration::from_millis(750);
+const SINGLE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(750);
 
 impl Transactions {
     /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
     pub async fn read_once(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<UnlockedRead, Error> {
-        self.read_unlocked(keys, false, bytes_max, self.gather_deadline()).await
+        self.read_unlocked(keys, false, bytes_max, self.single_attempt_deadline()).await
     }
 
     /// Attempts a program once, and returns the results of the steps that were executed. The list is empty after a
@@ -51,7 +51,7 @@ impl Transactions {
                     id: None,
                     may_grow,
                     waits_for_locks: false,
-                    deadline: self.gather_deadline(),
+                    deadline: self.single_attempt_deadline(),
                 };
                 match Box::pin(self.run_fast_path(&txn, plan, commit_range, self.deadline())).await? {
                     FastPathOutcome::Done(result) => result,
@@ -59,7 +59,7 @@ impl Transactions {
                         self.metrics.record_transaction_event("conflict");
                         return Ok(Vec::new());
                     }
-                    FastPathOutcome::TooLong => return Ok(Vec::new()),
+                    FastPathOutcome::TooLarge => return Ok(Vec::new()),
                 }
             }
             CommitStrategy::FastPath(_) | CommitStrategy::ReadOnly | CommitStrategy::LockAll => return Ok(Vec::new()),
@@ -67,7 +67,7 @@ impl Transactions {
         if result.conditions_held { result.results.ok_or_else(unexpected_reply) } else { Ok(Vec::new()) }
     }
 
-    fn gather_deadline(&self) -> Instant {
-        self.deadline().min(self.router.env().now() + GATHER_TIMEOUT)
+    fn single_attempt_deadline(&self) -> Instant {
+        self.deadline().min(self.router.env().now() + SINGLE_ATTEMPT_TIMEOUT)
     }
 }

@@ -34,7 +34,7 @@ pub(super) enum FastPathOutcome {
     /// Another transaction has locked a key, or the shard has rejected the primary lock.
     Conflict,
     /// The values read from the other shards do not fit into the commit command.
-    TooLong,
+    TooLarge,
 }
 
 impl Transactions {
@@ -138,7 +138,7 @@ impl Transactions {
         };
         let found_bytes = observed.iter().map(ObservedKey::bytes).sum();
         if !fits_fast_path(program, plan.uses, found_bytes, txn.commit_bytes_max) {
-            return Ok(FastPathOutcome::TooLong);
+            return Ok(FastPathOutcome::TooLarge);
         }
         buggify!(Transactions, "txn-commit-late");
         let locked = others.into_iter().map(|(key, _)| key).zip(observed).collect();

@@ -36,9 +36,9 @@ use crate::{error::Error, router::Router};
 pub(super) const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("transaction-shards", 64);
 /// How long the writes to a committed transaction's secondary keys wait for the node's next request, in order to share
 /// its disk sync. If they were sent immediately, that request would have to wait for their sync.
-const SETTLE_BATCH_DELAY: Duration = Duration::from_millis(1);
+const SECONDARY_WRITE_BATCH_DELAY: Duration = Duration::from_millis(1);
 /// The maximum size in bytes of a command that writes and unlocks the keys of several committed transactions.
-const SETTLE_BATCH_BYTES_MAX: Threshold<u64> = threshold!("shared-command-bytes", 64 << 10);
+const SECONDARY_WRITE_BATCH_BYTES_MAX: Threshold<u64> = threshold!("shared-command-bytes", 64 << 10);
 /// How long the primary locks of finished transactions are collected before one command removes them. No request waits
 /// for their removal.
 const PRIMARY_REMOVAL_DELAY: Duration = Duration::from_millis(20);
@@ -147,13 +147,13 @@ impl Settler {
     /// Waits briefly for the node's next request, in order to share its disk sync. Then writes and unlocks the
     /// secondary keys of the queued committed transactions, in batches per shard.
     async fn settle_pending(self: Arc<Self>) {
-        self.router.piggyback().wait(self.router.env(), SETTLE_BATCH_DELAY).await;
+        self.router.piggyback().wait(self.router.env(), SECONDARY_WRITE_BATCH_DELAY).await;
         buggify!(Transactions, "txn-secondaries-late");
         let mut all = std::mem::take(&mut *lock(&self.pending_settlements));
         all.sort_by(|(a, _), (b, _)| a.cmp(b));
         let shards = self.router.group_by_shard(&all);
         let mut all = all.into_iter().map(|(_, txn)| txn);
-        let bytes_max = SETTLE_BATCH_BYTES_MAX.get().min(self.router.entry_bytes_max() / 2) as usize;
+        let bytes_max = SECONDARY_WRITE_BATCH_BYTES_MAX.get().min(self.router.entry_bytes_max() / 2) as usize;
         let commands =
             shards.into_iter().flat_map(|shard| split_into_batches(all.by_ref().take(shard.len()), bytes_max));
         stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |batch| self.settle_batch(batch)).await;
@@ -165,7 +165,9 @@ impl Settler {
         let mut keys = Vec::with_capacity(batch.len());
         let mut primaries = Vec::with_capacity(batch.len());
         for (LockOwner { id, primary }, settlements) in batch {
-            primaries.extend(has_effects(&settlements).then_some((primary, id)));
+            if has_effects(&settlements) {
+                primaries.push((primary, id));
+            }
             keys.extend(settlements.into_iter().map(|(key, effect)| (key, (id, effect))));
         }
         keys.sort_by(|(a, _), (b, _)| a.cmp(b));

@@ -70,7 +70,7 @@ impl StallDetector {
         let env = self.router.env();
         loop {
             env.sleep(STALL_CHECK_INTERVAL).await;
-            if within(env, self.router.rpc().extend_timeout(SHARD_TIMEOUT), Box::pin(self.reach_leader(key, deadline)))
+            if within(env, self.router.rpc().extend_timeout(SHARD_TIMEOUT), Box::pin(self.wait_for_leader(key, deadline)))
                 .await
                 .is_none()
             {
@@ -91,7 +91,7 @@ impl StallDetector {
             let key = &keys[part.start].0;
             if self.is_down(key) {
                 self.mark_down(key);
-                self.reach_leader(key, deadline).await?;
+                self.wait_for_leader(key, deadline).await?;
             }
         }
         Ok(())
@@ -104,7 +104,7 @@ impl StallDetector {
         self.router.send_until(read, deadline).await.map(drop)
     }
 
-    async fn reach_leader(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
+    async fn wait_for_leader(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
         self.router.send_until(self.router.leader_only_read(key), deadline).await?;
         if let Some(shard) = self.router.shard_of(key) {
             lock(&self.down_shards).remove(&shard);

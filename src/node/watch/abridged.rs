@@ -43,14 +43,14 @@ pub(super) type ShardBoundaryFn = dyn Fn(&[u8]) -> bool + Send + Sync;
 #[derive(Serialize, Deserialize)]
 pub struct AbridgedToken {
     cluster: u64,
-    lists: bool,
+    has_initial_list: bool,
     is_listing: bool,
     start: Vec<u8>,
-    /// Length of the prefix that the range's end key shares with `start`. `end_rest` holds the remainder.
-    end_shared: usize,
-    end_rest: Vec<u8>,
+    /// Length of the prefix that the range's end key shares with `start`. `end_suffix` holds the remainder.
+    end_shared_prefix_len: usize,
+    end_suffix: Vec<u8>,
     /// Digest of the ranges that the user was not allowed to read.
-    unwatched: u64,
+    unwatched_digest: u64,
     /// Short hashes of the keys that separate the token's groups of key ranges.
     boundaries: Vec<Fingerprint>,
     /// The full boundary keys at which no shard begins, such as the end of a page of listed keys. Other boundaries are
@@ -64,14 +64,14 @@ pub struct AbridgedToken {
 
 /// Encodes a watch's resume `token`, in compressed form if it would be longer than [`ID_BYTES_MAX`]. Returns the full
 /// token if its start and end keys alone exceed the limit.
-pub(super) fn encode_bounded(token: &Token, is_boundary: &ShardBoundaryFn) -> String {
+pub(super) fn encode_bounded(token: &Token, is_shard_boundary: &ShardBoundaryFn) -> String {
     let whole = token.encode();
     if whole.len() <= ID_BYTES_MAX {
         return whole;
     }
     let mut group_spans = 1;
     loop {
-        let abridged = AbridgedToken::new(token, group_spans, is_boundary);
+        let abridged = AbridgedToken::new(token, group_spans, is_shard_boundary);
         let text = seal(FORMAT, &abridged);
         if text.len() <= ID_BYTES_MAX {
             return text;
@@ -84,16 +84,16 @@ pub(super) fn encode_bounded(token: &Token, is_boundary: &ShardBoundaryFn) -> St
 }
 
 impl AbridgedToken {
-    fn new(token: &Token, group_spans: usize, is_boundary: &ShardBoundaryFn) -> AbridgedToken {
-        let end_shared = token.start.iter().zip(&token.end).take_while(|(start, end)| start == end).count();
+    fn new(token: &Token, group_spans: usize, is_shard_boundary: &ShardBoundaryFn) -> AbridgedToken {
+        let end_shared_prefix_len = token.start.iter().zip(&token.end).take_while(|(start, end)| start == end).count();
         let mut abridged = AbridgedToken {
             cluster: token.cluster,
-            lists: token.has_initial_list,
+            has_initial_list: token.has_initial_list,
             is_listing: token.is_listing,
             start: token.start.clone(),
-            end_shared,
-            end_rest: token.end[end_shared..].to_vec(),
-            unwatched: digest(unwatched(&token.spans, &token.start, &token.end)),
+            end_shared_prefix_len,
+            end_suffix: token.end[end_shared_prefix_len..].to_vec(),
+            unwatched_digest: digest(unwatched(&token.spans, &token.start, &token.end)),
             boundaries: Vec::new(),
             keys: Vec::new(),
             revisions: Vec::new(),
@@ -106,7 +106,7 @@ impl AbridgedToken {
             let (start, _, first) = group[0];
             if start != token.start {
                 abridged.boundaries.push(fingerprint(start));
-                if keys_bytes + start.len() <= KEYS_BYTES_MAX && !is_boundary(start) {
+                if keys_bytes + start.len() <= KEYS_BYTES_MAX && !is_shard_boundary(start) {
                     keys_bytes += start.len();
                     abridged.keys.push(start.to_vec());
                 }
@@ -130,9 +130,9 @@ impl AbridgedToken {
             whole => return Ok((whole?, None)),
         }
         let abridged: AbridgedToken = postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Corrupt)?;
-        let AbridgedToken { cluster, lists: has_initial_list, is_listing, .. } = abridged;
+        let AbridgedToken { cluster, has_initial_list, is_listing, .. } = abridged;
         let start = abridged.start.clone();
-        let end = [start.get(..abridged.end_shared).ok_or(BadToken::Corrupt)?, &abridged.end_rest].concat();
+        let end = [start.get(..abridged.end_shared_prefix_len).ok_or(BadToken::Corrupt)?, &abridged.end_suffix].concat();
         let is_empty = !end.is_empty() && end <= start;
         if is_empty || is_listing && !has_initial_list || abridged.revisions.len() != abridged.boundaries.len() + 1 {
             return Err(BadToken::Corrupt);
@@ -170,7 +170,7 @@ impl AbridgedToken {
         }
         // Mark the unreadable ranges as unwatched only if the user's permissions are unchanged. Otherwise some of those
         // keys may have been watched, so they keep their position and must pass the permission check.
-        if self.unwatched == digest(unwatched(&current_spans, &token.start, &token.end)) {
+        if self.unwatched_digest == digest(unwatched(&current_spans, &token.start, &token.end)) {
             unwatched(&current_spans, &token.start, &token.end).for_each(|(start, end, position)| spans.set(start, end, position));
         }
         spans
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_shard_loses_only_its_own_group() {
+    fn changed_shard_invalidates_only_its_own_group_of_a_compressed_token() {
         for count in [1000, 20_000] {
             let mut current = shards(count);
             let token = token_at(&current);
@@ -291,14 +291,14 @@ mod tests {
     }
 
     #[test]
-    fn the_token_of_the_longest_key_fits() {
+    fn resume_token_for_the_longest_key_fits_the_id_limit() {
         let current = [Span { range: KeyRange::of_key(&[b'k'; 4096]), revision: 5 }];
         assert_eq!(resumed(&token_at(&current), &current), token_at(&current));
     }
 
     proptest! {
         #[test]
-        fn any_groups_expand_to_a_valid_token(groups in vec((0..7_u64, -5..5_i64), 1..6), is_listing in any::<bool>()) {
+        fn any_compressed_token_expands_to_a_valid_token(groups in vec((0..7_u64, -5..5_i64), 1..6), is_listing in any::<bool>()) {
             let current = shards(4);
             let abridged = AbridgedToken {
                 is_listing,

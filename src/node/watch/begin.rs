@@ -88,9 +88,9 @@ impl Watches {
     /// `token_format` requires it. Returns whether the token changed.
     pub(super) fn set_issuer(&self, cursor: &mut WatchCursor, token_format: TokenFormat) -> bool {
         let cluster = self.cluster_with_issuer();
-        if token_format == TokenFormat::Bounded && cursor.is_boundary.is_none() {
+        if token_format == TokenFormat::Bounded && cursor.is_shard_boundary.is_none() {
             let router = self.router.clone();
-            cursor.is_boundary = Some(Box::new(move |key| router.routes().range_around(key).start == key));
+            cursor.is_shard_boundary = Some(Box::new(move |key| router.routes().range_around(key).start == key));
         }
         std::mem::replace(&mut cursor.token.cluster, cluster) != cluster
     }

@@ -28,7 +28,7 @@ use super::{
 const COPIED_BYTES_MAX: Threshold<usize> = threshold!("copied-event-bytes", 2 << 10);
 /// Maximum number of changed key ranges that an event reports as a delta of the resume token (its `step` field). Beyond
 /// that, the event carries the full token.
-const STEP_RANGES_MAX: Threshold<usize> = threshold!("token-step-ranges", 256);
+const TOKEN_DELTA_RANGES_MAX: Threshold<usize> = threshold!("token-step-ranges", 256);
 
 /// One watcher's resume token, and the encoded events that have not been written yet.
 pub(super) struct WatchCursor {
@@ -40,7 +40,7 @@ pub(super) struct WatchCursor {
     changed_ranges: Option<Vec<KeyRange>>,
     /// Recognizes shard boundaries, which allows a long resume token to be compressed. Set for clients that may see
     /// only an event's `id` field, and may send it back in a URL or a header.
-    pub is_boundary: Option<Box<ShardBoundaryFn>>,
+    pub is_shard_boundary: Option<Box<ShardBoundaryFn>>,
     /// Whether the resume token was, at the previous event, short enough to be sent in full with every event instead of
     /// as deltas.
     token_was_short: bool,
@@ -75,7 +75,7 @@ impl EventBuffer {
         }
     }
 
-    fn put_item(&mut self, event: &Arc<EncodedEvent>) {
+    fn put_event(&mut self, event: &Arc<EncodedEvent>) {
         self.events += 1;
         if let Some(large_value) = &event.large_value {
             self.put_shared(Bytes::from_owner(LargeValueBytes(large_value.clone())));
@@ -120,7 +120,7 @@ impl WatchCursor {
             token,
             catch_up_targets,
             changed_ranges: None,
-            is_boundary: None,
+            is_shard_boundary: None,
             token_was_short: false,
             output: EventBuffer::default(),
         }
@@ -176,7 +176,7 @@ impl WatchCursor {
                     KeyRange { start: row.response_range.start.clone(), end: row.keys.end.clone() },
                     Some(row.revision),
                 );
-                self.output.put_item(row);
+                self.output.put_event(row);
                 self.end_event();
             }
             QueueEntry::PageEnd(page) => {
@@ -217,7 +217,7 @@ impl WatchCursor {
                     self.token.spans.get(&event.keys.start) == Some(event.revision),
                     "an event carries another position than its own"
                 );
-                self.output.put_item(event);
+                self.output.put_event(event);
                 self.end_event();
             }
             return;
@@ -295,7 +295,7 @@ impl WatchCursor {
 
     fn set_position(&mut self, range: KeyRange, revision: Option<u64>) {
         self.token.spans.set(&range.start, &range.end, revision);
-        self.changed_ranges.take_if(|changed| changed.len() == STEP_RANGES_MAX.get());
+        self.changed_ranges.take_if(|changed| changed.len() == TOKEN_DELTA_RANGES_MAX.get());
         if let Some(changed) = &mut self.changed_ranges {
             changed.push(range);
         }
@@ -321,7 +321,7 @@ impl WatchCursor {
         // If the resume token becomes long while keys are being listed, send one more full `id` before switching to
         // deltas. `put_id` marks the keys that are not listed yet as lost in that `id`, because later rows will not
         // update it.
-        let needs_id = is_short || was_short && self.token.is_listing && self.is_boundary.is_some();
+        let needs_id = is_short || was_short && self.token.is_listing && self.is_shard_boundary.is_some();
         match self.changed_ranges.replace(Vec::new()).filter(|_| !needs_id) {
             None => self.put_id(is_short),
             Some(changed) if changed.is_empty() => {}
@@ -336,7 +336,7 @@ impl WatchCursor {
     fn put_id(&mut self, is_short: bool) {
         let whole = self.token.encode();
         let is_long_list = self.token.is_listing && !is_short;
-        let Some(is_boundary) = self.is_boundary.as_deref().filter(|_| is_long_list || whole.len() > ID_BYTES_MAX)
+        let Some(is_shard_boundary) = self.is_shard_boundary.as_deref().filter(|_| is_long_list || whole.len() > ID_BYTES_MAX)
         else {
             return self.output.put_line("id", &whole);
         };
@@ -349,7 +349,7 @@ impl WatchCursor {
                 token.spans.set(&unlisted.start, &unlisted.end, Some(LOST_REVISION));
             }
         }
-        self.output.put_line("id", &encode_bounded(&token, is_boundary));
+        self.output.put_line("id", &encode_bounded(&token, is_shard_boundary));
         self.output.put_line("token", &whole);
     }
 }

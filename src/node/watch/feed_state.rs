@@ -39,7 +39,7 @@ pub(super) struct FeedState {
     positions: RangeMap<Option<u64>>,
     assignments: RangeMap<AssignedTask>,
     /// Watched key ranges that are waiting for their next poll for changes.
-    pub due_ranges: Vec<KeyRange>,
+    pub ranges_to_poll: Vec<KeyRange>,
     /// Sequence number of the store response that is being dispatched. See [`WatcherQueue::push`].
     response_seq: u64,
     memory: Arc<EventMemory>,
@@ -52,7 +52,7 @@ impl FeedState {
             watchers: RangeIndex::default(),
             positions,
             assignments,
-            due_ranges: Vec::new(),
+            ranges_to_poll: Vec::new(),
             response_seq: 0,
             memory,
         }
@@ -64,7 +64,7 @@ impl FeedState {
         for Span { range, revision } in current {
             for new in matching_ranges(&self.positions, range, |position| position.is_none()) {
                 self.positions.set(&new.start, &new.end, Some(*revision));
-                self.due_ranges.push(new);
+                self.ranges_to_poll.push(new);
             }
         }
         ranges.iter().for_each(|range| self.watchers.insert(range, number, queue.clone()));
@@ -121,7 +121,7 @@ impl FeedState {
         let idle = matching_ranges(&self.assignments, &KeyRange::all(), |task| task == AssignedTask::None);
         idle.iter()
             .flat_map(|range| self.spans(range))
-            .all(|span| span.range.subtract(self.due_ranges.clone()).is_empty())
+            .all(|span| span.range.subtract(self.ranges_to_poll.clone()).is_empty())
     }
 
     fn has_positions(&self, range: &KeyRange) -> bool {

@@ -121,7 +121,7 @@ impl ChangeFeed {
         let feed_positions = ranges.iter().flat_map(|range| state.spans(range)).collect();
         if !self.is_running.swap(true, Relaxed) {
             self.router.env().spawn("watch feed", FeedWorker::new(self.clone()).run());
-        } else if !state.due_ranges.is_empty() {
+        } else if !state.ranges_to_poll.is_empty() {
             self.has_work.notify_one();
         }
         Ok((Subscription { feeds: self.clone(), id, ranges, queue }, current, feed_positions))
@@ -191,7 +191,7 @@ struct FeedWorker {
     in_flight: FuturesUnordered<BoxFuture<'static, FeedTaskResult>>,
     /// Number of polls in flight that carry fewer than [`POLL_SPANS_MAX`] spans.
     partial_polls: usize,
-    /// When the ranges in `FeedState::due_ranges` were last polled.
+    /// When the ranges in `FeedState::ranges_to_poll` were last polled.
     last_batch_at: Instant,
 }
 
@@ -215,7 +215,7 @@ impl FeedWorker {
                     invariant!(self.partial_polls == 0, "the feed ends and counts {} polls", self.partial_polls);
                     return feeds.is_running.store(false, Relaxed);
                 }
-                !state.due_ranges.is_empty()
+                !state.ranges_to_poll.is_empty()
             };
             tokio::select! {
                 biased;
@@ -226,14 +226,14 @@ impl FeedWorker {
         }
     }
 
-    /// Sends polls for the `busy` ranges, whose last poll returned changes. Also polls the idle ranges in `due_ranges`,
+    /// Sends polls for the `busy` ranges, whose last poll returned changes. Also polls the idle ranges in `ranges_to_poll`,
     /// unless they are being held back for batching.
     fn send_polls(&mut self, state: &mut FeedState, mut busy: Vec<KeyRange>) {
         let router = self.feeds.router.clone();
         let now = router.env().now();
         if self.partial_polls < PARTIAL_POLLS_MAX.get() || now.since(self.last_batch_at) >= POLL_BATCH_INTERVAL {
             self.last_batch_at = now;
-            busy.append(&mut state.due_ranges);
+            busy.append(&mut state.ranges_to_poll);
         }
         let shards: BTreeMap<_, _> = {
             let cache = router.routes();
@@ -277,7 +277,7 @@ impl FeedWorker {
             FeedTaskResult::Poll { id, store, spans, response } => (id, store, spans, response),
             FeedTaskResult::Search(range) => {
                 let released = state.release(&range, AssignedTask::Search);
-                state.due_ranges.extend(released);
+                state.ranges_to_poll.extend(released);
                 return Vec::new();
             }
         };
@@ -307,7 +307,7 @@ impl FeedWorker {
         if has_failed {
             rest.drain(..).for_each(|released| self.start_leader_search(state, &released, NO_RESPONSE_BACKOFF));
         } else if !is_busy {
-            state.due_ranges.append(&mut rest);
+            state.ranges_to_poll.append(&mut rest);
         }
         rest
     }

@@ -107,7 +107,7 @@ proptest! {
 }
 
 #[test]
-fn a_long_token_is_sent_as_steps_until_its_spans_merge() {
+fn long_resume_token_is_sent_as_deltas_until_it_is_short_again() {
     let change = |revision, key| ChangeEvent { revision, key: vec![key].into(), kind: ChangeKind::Expire };
     let sent = messages(token((0..).map(Some), false), &entries(&[change(50, 1), change(50, 2)]));
     let forms: Vec<_> = sent.iter().map(|(message, _)| (message.id.is_some(), message.step.is_some())).collect();
@@ -116,7 +116,7 @@ fn a_long_token_is_sent_as_steps_until_its_spans_merge() {
 }
 
 #[test]
-fn a_list_resumes_after_its_last_row_and_hides_earlier_changes() {
+fn initial_list_resumes_after_its_last_row_and_skips_older_changes() {
     let page = Arc::new(range(0, KEYS));
     let found = Found { version: 3, millis_left: None, value: "v".into() };
     let row =
@@ -136,7 +136,7 @@ fn a_list_resumes_after_its_last_row_and_hides_earlier_changes() {
 }
 
 #[test]
-fn a_gap_affects_only_keys_that_missed_changes() {
+fn read_again_is_sent_only_for_keys_that_missed_changes() {
     let gap = |from, to| [QueueEntry::Gap(Arc::new(Gap { range: KeyRange::all(), from, to }))];
     let read_again = |start, end| Event::ReadAgain { start: vec![start].into(), end: vec![end].into() };
     let revisions = || [3, 5, UNWATCHED_REVISION].into_iter().chain([9; KEYS as usize]).map(Some);
@@ -148,7 +148,7 @@ fn a_gap_affects_only_keys_that_missed_changes() {
 }
 
 #[test]
-fn a_gap_up_to_the_reserved_range_reports_the_end_of_the_watch() {
+fn read_again_up_to_the_etcd_range_reports_the_end_key_of_the_watch() {
     let mut spans = RangeMap::default();
     let before = KeyRange { start: Vec::new(), end: RESERVED.to_vec() };
     spans.set(&[], RESERVED, Some(5));
@@ -160,7 +160,7 @@ fn a_gap_up_to_the_reserved_range_reports_the_end_of_the_watch() {
 }
 
 #[test]
-fn lists_and_changes_share_the_text_of_a_long_value() {
+fn listed_rows_and_changes_share_the_encoding_of_a_large_value() {
     let page = Arc::new(range(0, KEYS));
     let memory = memory();
     let key = Bytes::from(vec![5]);
@@ -186,9 +186,9 @@ fn lists_and_changes_share_the_text_of_a_long_value() {
 }
 
 #[test]
-fn the_last_id_never_marks_a_delivered_row_as_unlisted() {
+fn latest_event_id_never_marks_a_delivered_row_as_unlisted() {
     let mut cursor = WatchCursor::new(token([], true), Vec::new());
-    cursor.is_boundary = Some(Box::new(|_| true));
+    cursor.is_shard_boundary = Some(Box::new(|_| true));
     let mut last_id = String::new();
     for key in 0..KEYS {
         let found = Found { version: 1, millis_left: None, value: "v".into() };

@@ -187,7 +187,7 @@ impl Watcher {
                 self.subscription.request_position();
             }
             while !self.encode_entries() {
-                Box::pin(self.hide_reserved()).await?;
+                Box::pin(self.unwatch_etcd_range_if_reserved()).await?;
                 let checked = self.fetched.pop_front().expect("the entry was put back");
                 self.cursor.apply_entry(&checked);
             }
@@ -238,7 +238,7 @@ impl Watcher {
     }
 
     /// Encodes pending entries until the output is full or none are left. Returns `false` if it stopped at an entry
-    /// that needs [`Self::hide_reserved`] first, which it leaves at the front of `fetched`.
+    /// that needs [`Self::unwatch_etcd_range_if_reserved`] first, which it leaves at the front of `fetched`.
     fn encode_entries(&mut self) -> bool {
         while self.cursor.output.bytes < WRITE_BATCH_BYTES.get() {
             let Some(entry) = self.fetched.pop_front().or_else(|| self.pop_queue()) else { break };
@@ -252,7 +252,7 @@ impl Watcher {
     }
 
     /// Stops watching the etcd layer's key range if that range has become reserved. Returns whether it is reserved.
-    async fn hide_reserved(&mut self) -> Result<bool, Error> {
+    async fn unwatch_etcd_range_if_reserved(&mut self) -> Result<bool, Error> {
         let is_reserved = self.watches.router.is_reserved().await?;
         if is_reserved {
             self.overlaps_etcd_range = false;
@@ -349,7 +349,7 @@ impl Watcher {
             let ListedPage { rows, span } = page?;
             let has_reached =
                 has_reserved_boundary(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
-            if self.overlaps_etcd_range && has_reached && self.hide_reserved().await? {
+            if self.overlaps_etcd_range && has_reached && self.unwatch_etcd_range_if_reserved().await? {
                 // Discard this page. The next one will end before the reserved range.
                 return Ok(());
             }

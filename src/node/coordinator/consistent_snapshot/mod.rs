@@ -56,7 +56,7 @@ pub(crate) struct ConsistentSnapshotCoordinator {
     cache: Arc<Mutex<ConsistentSnapshotCache>>,
     /// What earlier snapshots have shown about how long the stores need to pause their writes. Determines the length of
     /// the next pause.
-    pacing: Arc<Mutex<PauseHistory>>,
+    pause_history: Arc<Mutex<PauseHistory>>,
     host_state: Arc<Mutex<SnapshotHostState>>,
     /// How long the stores pause their writes for a snapshot in a fast cluster: this node's `limits.cut-pause-max`.
     base_pause: Duration,
@@ -69,7 +69,7 @@ impl ConsistentSnapshotCoordinator {
         ConsistentSnapshotCoordinator {
             router,
             cache: Arc::default(),
-            pacing: Arc::default(),
+            pause_history: Arc::default(),
             host_state: Arc::default(),
             base_pause: limits.cut_pause_max,
             pause_max: limits.longest_write_pause(),
@@ -176,7 +176,7 @@ impl ConsistentSnapshotCoordinator {
         let is_complete = attempt.shard_views.covers(needed);
         self.adapt_pause(&attempt, is_complete);
         if !is_complete {
-            let reason = attempt.why_incomplete();
+            let reason = attempt.incomplete_reason();
             self.send_in_background(attempt.stores, snapshot, ConsistentSnapshotStep::Release);
             return Err(reason);
         }
@@ -361,7 +361,9 @@ impl ConsistentSnapshotCoordinator {
                 break;
             }
             bytes += length;
-            page.rows.extend(content.is_some().then_some(ConsistentSnapshotRow { key, content, writer: None }));
+            if content.is_some() {
+                page.rows.push(ConsistentSnapshotRow { key, content, writer: None });
+            }
         }
         Ok(page)
     }

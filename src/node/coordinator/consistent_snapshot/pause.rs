@@ -56,7 +56,7 @@ impl SnapshotAttempt {
         self.slowest_response >= self.pause * 4 / 10
     }
 
-    pub fn why_incomplete(&self) -> String {
+    pub fn incomplete_reason(&self) -> String {
         if self.was_pause_too_short() || self.unresponsive_stores.is_empty() {
             "a shard has no leader, or it or its store needs more than limits.cut-pause-max".into()
         } else {
@@ -76,7 +76,7 @@ impl ConsistentSnapshotCoordinator {
     }
 
     pub(super) fn next_pause(&self) -> Duration {
-        let learned = lock(&self.pacing).pause;
+        let learned = lock(&self.pause_history).pause;
         self.shortest_pause().max(learned)
     }
 
@@ -84,7 +84,7 @@ impl ConsistentSnapshotCoordinator {
     /// Waiting for an unresponsive store would keep the other stores' writes paused for longer, and the longer a pause,
     /// the longer they refuse the next one.
     pub(super) fn stores_to_pause_and_skip(&self) -> (Vec<String>, Vec<String>) {
-        let unresponsive = lock(&self.pacing).unresponsive_stores.clone();
+        let unresponsive = lock(&self.pause_history).unresponsive_stores.clone();
         let is_responsive = |address: &String| !(unresponsive.contains(address) && self.router.is_unresponsive_at(address));
         self.router.store_addresses().into_iter().partition(is_responsive)
     }
@@ -132,7 +132,7 @@ impl ConsistentSnapshotCoordinator {
         }
         probe!(ConsistentSnapshots, !late.is_empty(), "a store answers the pause of a cut too late");
         unresponsive_stores.extend(late.iter().cloned());
-        lock(&self.pacing).unresponsive_stores.clone_from(&unresponsive_stores);
+        lock(&self.pause_history).unresponsive_stores.clone_from(&unresponsive_stores);
         self.send_in_background(late, snapshot, ConsistentSnapshotStep::Release);
         let (shard_views, _) = self.gather_shard_views(&stores, snapshot, ConsistentSnapshotStep::Resume).await;
         buggify!(ConsistentSnapshots, "cut-pieces-late", shard_views);
@@ -150,7 +150,7 @@ impl ConsistentSnapshotCoordinator {
             attempt.pause
         };
         probe!(ConsistentSnapshots, next > attempt.pause, "the pause of a cut grows");
-        lock(&self.pacing).pause = next;
+        lock(&self.pause_history).pause = next;
         next > attempt.pause
     }
 }

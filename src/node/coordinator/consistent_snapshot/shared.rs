@@ -55,7 +55,7 @@ struct TrackedSnapshot {
 pub(super) struct SnapshotHostState {
     waiting: Vec<WaitingScan>,
     /// Whether the task that takes snapshots for the waiting scans is running.
-    is_serving: bool,
+    is_task_running: bool,
     /// The shared snapshots that are in use, oldest first.
     in_use: VecDeque<TrackedSnapshot>,
 }
@@ -85,7 +85,7 @@ impl ConsistentSnapshotCoordinator {
     /// otherwise scans would fail in a healthy cluster with slow disks.
     pub async fn acquire_shared(&self, needed: &KeyRange, deadline: Instant) -> Result<SharedSnapshotHandle, Error> {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        let mut host = self.choose_host();
+        let mut host = self.choose_snapshot_host();
         loop {
             let reason = match self.request_from_host(host.clone(), needed, deadline + self.longest_cooldown()).await {
                 Ok(handle) => return Ok(handle),
@@ -94,7 +94,7 @@ impl ConsistentSnapshotCoordinator {
             self.back_off(&mut backoff, deadline, &reason).await?;
             // Alternate between asking the node that takes the cluster's shared snapshots and taking one on this node.
             // The other node may be down, or cut off from a store that this node can reach.
-            host = if host.is_some() { None } else { self.choose_host() };
+            host = if host.is_some() { None } else { self.choose_snapshot_host() };
         }
     }
 
@@ -103,7 +103,7 @@ impl ConsistentSnapshotCoordinator {
     }
 
     /// Returns the address of the node that should take the snapshots that all scans share, or `None` for this node.
-    fn choose_host(&self) -> Option<String> {
+    fn choose_snapshot_host(&self) -> Option<String> {
         if !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
             return None;
         }
@@ -155,7 +155,7 @@ impl ConsistentSnapshotCoordinator {
         is_admin: bool,
         deadline: Instant,
     ) -> Result<ConsistentSnapshotId, String> {
-        let handle = self.request_from_host(self.choose_host(), needed, deadline).await?;
+        let handle = self.request_from_host(self.choose_snapshot_host(), needed, deadline).await?;
         let snapshot = ConsistentSnapshotId::new(self.router.rng().id(), user);
         let (stores, _) = self.stores_to_pause_and_skip();
         let step = ConsistentSnapshotStep::Copy { shared: handle.id, is_admin };
@@ -177,16 +177,16 @@ impl ConsistentSnapshotCoordinator {
     /// call [`Self::release_shared`] afterwards.
     pub async fn host_shared(&self, needed: KeyRange) -> Result<SharedSnapshot, String> {
         let (reply, receiver) = oneshot::channel();
-        let was_serving = {
+        let was_running = {
             let mut host = lock(&self.host_state);
             if host.waiting.len() >= WAITING_SCANS_MAX {
                 return Err(format!("{WAITING_SCANS_MAX} scans wait for it"));
             }
             host.waiting.push(WaitingScan { needed, reply });
-            std::mem::replace(&mut host.is_serving, true)
+            std::mem::replace(&mut host.is_task_running, true)
         };
-        if !was_serving {
-            self.router.env().spawn("take shared cuts", self.clone().run_host_loop());
+        if !was_running {
+            self.router.env().spawn("take shared cuts", self.clone().serve_waiting_scans());
         }
         let shared = within(self.router.env(), self.router.deadline() + self.longest_cooldown(), receiver).await;
         shared.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_message()))
@@ -206,13 +206,13 @@ impl ConsistentSnapshotCoordinator {
     }
 
     /// Takes shared snapshots until no scan is waiting.
-    async fn run_host_loop(self) {
-        while self.keep_serving() {
+    async fn serve_waiting_scans(self) {
+        while self.retain_waiting_scans() {
             let id = ConsistentSnapshotId::new(self.router.rng().id(), "");
             let is_announced = self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
             let cooldown = if is_announced { self.announce(id).await } else { Duration::ZERO };
             if cooldown.is_zero() {
-                self.take_for_waiters(id, is_announced).await;
+                self.take_snapshot_for_waiting_scans(id, is_announced).await;
             } else {
                 self.router.env().sleep(cooldown).await;
             }
@@ -221,11 +221,11 @@ impl ConsistentSnapshotCoordinator {
 
     /// Drops the cancelled scans, and returns whether any scan is still waiting. If not, records that the task that
     /// takes snapshots for them has stopped.
-    fn keep_serving(&self) -> bool {
+    fn retain_waiting_scans(&self) -> bool {
         let mut host = lock(&self.host_state);
         host.waiting.retain(|waiter| !waiter.reply.is_closed());
-        host.is_serving = !host.waiting.is_empty();
-        host.is_serving
+        host.is_task_running = !host.waiting.is_empty();
+        host.is_task_running
     }
 
     /// Announces the shared snapshot `id` to the stores, and returns the time until all of them can pause their writes.
@@ -242,7 +242,7 @@ impl ConsistentSnapshotCoordinator {
 
     /// Attempts one snapshot for the scans that are currently waiting. A scan that is not served keeps waiting if the
     /// next attempt is likely to succeed.
-    async fn take_for_waiters(&self, id: ConsistentSnapshotId, is_announced: bool) {
+    async fn take_snapshot_for_waiting_scans(&self, id: ConsistentSnapshotId, is_announced: bool) {
         let waiters = std::mem::take(&mut lock(&self.host_state).waiting);
         let step = |length| {
             if is_announced {
@@ -266,7 +266,7 @@ impl ConsistentSnapshotCoordinator {
         if self.adapt_pause(&attempt, unserved.is_empty()) {
             lock(&self.host_state).waiting.extend(unserved);
         } else {
-            fail_waiters(unserved, &attempt.why_incomplete());
+            fail_waiters(unserved, &attempt.incomplete_reason());
         }
         // Count this task as a reader, so that the snapshot is not released before every waiter has received it.
         self.track_readers(TrackedSnapshot { id, readers: served.len() + 1, stores: attempt.stores });

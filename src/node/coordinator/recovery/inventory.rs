@@ -21,7 +21,7 @@ pub(super) struct ClusterInventory {
     /// Stores whose node restarted empty after quarantining corrupt files.
     pub with_quarantined_files: BTreeSet<StoreId>,
     /// Set, with the reason, if a Prophet member may not know all stores yet.
-    why_incomplete: Option<String>,
+    incomplete_reason: Option<String>,
 }
 
 impl ClusterInventory {
@@ -72,7 +72,7 @@ impl ClusterInventory {
         match response {
             Response::Inventory(inventory) => self.add(*inventory),
             Response::Prophet(ProphetReply::Knowledge(knowledge)) => self.knowledge.merge(*knowledge),
-            Response::Prophet(ProphetReply::RetryLater(reason)) => self.why_incomplete = Some(reason),
+            Response::Prophet(ProphetReply::RetryLater(reason)) => self.incomplete_reason = Some(reason),
             _ => {}
         }
     }
@@ -81,13 +81,15 @@ impl ClusterInventory {
     /// stores yet.
     pub fn finish(mut self) -> Result<ClusterInventory, String> {
         self.mark_replaced_stores_lost();
-        self.why_incomplete.take().map_or(Ok(self), Err)
+        self.incomplete_reason.take().map_or(Ok(self), Err)
     }
 
     fn add(&mut self, Inventory { store, replicas, mut knowledge }: Inventory) {
         knowledge.shards.extend(replicas.iter().cloned());
         self.knowledge.merge(knowledge);
-        self.replicas.extend((!store.is_none()).then_some((store, replicas)));
+        if !store.is_none() {
+            self.replicas.insert(store, replicas);
+        }
     }
 
     /// Marks a store as lost if a newer store responded with the same name and address, which means that its data

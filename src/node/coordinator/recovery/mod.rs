@@ -76,7 +76,7 @@ impl RecoveryCoordinator {
             }
             members_down?;
             let inventory = inventory?;
-            let mut survivors = checked_members(&inventory, lost, stores)?;
+            let mut survivors = members_after_confirming_loss(&inventory, lost, stores)?;
             survivors.retain(|member| !lost.contains(&member.name));
             let mut longest = None;
             for member in &survivors {
@@ -144,7 +144,7 @@ impl RecoveryCoordinator {
 
 /// Returns Prophet's members according to `inventory`. Fails unless the inventory confirms that only the specified
 /// nodes and stores are lost.
-fn checked_members(
+fn members_after_confirming_loss(
     inventory: &ClusterInventory,
     lost: &[String],
     stores: Option<&[StoreId]>,

@@ -21,7 +21,7 @@ use crate::{
 const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for asking the node at a missing store's address whether it has quarantined corrupt files. It is short
 /// because a node that is running there has just responded to the request for its list of replicas.
-const SHORT_POLL_TIMEOUT: Duration = Duration::from_millis(500);
+const QUARANTINE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects and merges the inventories of all reachable nodes, following each newly discovered address.
 pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<ClusterInventory, Error>> {
@@ -98,7 +98,7 @@ async fn find_quarantined_stores(router: &Router, inventory: &ClusterInventory) 
     let responses = inventory.knowledge.stores.iter().filter(is_missing).map(async |store| {
         match router
             .rpc()
-            .call(Channel::Client, &store.client_address, Request::Disk(DiskRequest::Report), SHORT_POLL_TIMEOUT)
+            .call(Channel::Client, &store.client_address, Request::Disk(DiskRequest::Report), QUARANTINE_QUERY_TIMEOUT)
             .await
         {
             Ok(Response::Disk(DiskReply::Report(report))) if report.has_quarantined_files => Some(store.id),

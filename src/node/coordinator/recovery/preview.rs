@@ -132,9 +132,9 @@ struct RangePrediction {
 
 impl SurvivingReplicas<'_> {
     fn predict(&self, layout: Layout) -> Vec<RangePrediction> {
-        let by_quorum = self.predict_with_forced(&layout, &BTreeSet::new());
+        let by_quorum = self.predict_with_force_recovered(&layout, &BTreeSet::new());
         let forced = self.find_force_recovered(&layout.shards, &by_quorum);
-        if forced.is_empty() { by_quorum } else { self.predict_with_forced(&layout, &forced) }
+        if forced.is_empty() { by_quorum } else { self.predict_with_force_recovered(&layout, &forced) }
     }
 
     /// Returns the shards that Prophet will recover by force although most of their voters survive. That happens if a
@@ -161,7 +161,7 @@ impl SurvivingReplicas<'_> {
 
     /// Predicts the outcome for each key range, treating the `forced` shards as having no quorum; see
     /// [`Self::find_force_recovered`].
-    fn predict_with_forced(
+    fn predict_with_force_recovered(
         &self,
         Layout { shards, gaps }: &Layout,
         forced: &BTreeSet<ShardId>,
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fate_is_final_when_the_replica_that_missed_the_split_has_caught_up() {
+    fn prediction_is_final_once_the_replica_that_missed_the_split_has_caught_up() {
         let unsplit = shard(1, ["", ""], 1, [1, 2, 7]);
         let left = shard(1, ["", "m"], 2, [1, 2, 7]);
         let right = shard(2, ["m", ""], 2, [2, 7, 8]);
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_whose_merge_the_last_replica_has_missed_need_a_replica_of_their_own() {
+    fn keys_of_a_missed_merge_survive_only_if_another_replica_holds_them() {
         let left = shard(1, ["", "m"], 2, [1, 7, 8]);
         let right = shard(2, ["m", ""], 2, [2, 7, 8]);
         let merged = shard(1, ["", ""], 3, [1, 7, 8]);
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_without_data_does_not_save_the_right_neighbor_of_a_lost_shard() {
+    fn empty_voter_does_not_count_for_quorum_if_the_left_neighbor_is_lost() {
         let right = shard(2, ["m", ""], 2, [1, 2, 7]);
         for (stores, expected) in [([1, 7, 8], (Fate::OneReplica, false)), ([1, 2, 8], (Fate::Kept, true))] {
             let left = shard(1, ["", "m"], 2, stores);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn each_key_of_a_lost_shard_depends_on_its_surviving_rows() {
+    fn key_of_a_lost_shard_is_recoverable_only_if_a_store_still_has_its_row() {
         let left = shard(1, ["", "m"], 2, [1, 3, 4]);
         let right = shard(2, ["m", ""], 2, [7, 8, 9]);
         let fates = |removed: Option<&Shard>, orphaned_ranges| {
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_confirms_a_voter_without_data() {
+    fn empty_voter_counts_for_quorum_if_the_shard_has_a_leader() {
         let left = shard(1, ["", "m"], 2, [7, 8, 9]);
         let right = shard(2, ["m", ""], 2, [1, 2, 7]);
         assert_eq!(last_prediction([&left, &right], [&[&right], &[]], &[]), (Fate::OneReplica, false));
