@@ -28,10 +28,10 @@ use super::{
 };
 use crate::api::batch::{PartResponse, Text, append_field};
 
-/// Maximum number of parts in a batch. Batches are kept small, because a node starts on one only after receiving all of
-/// it.
+/// Maximum number of requests in a batch. Batches are kept small, because a node starts executing a batch only after it
+/// has received all of it.
 const BATCH_PARTS_MAX: Threshold<usize> = threshold!("client-batch-parts", 256);
-/// Body size, in bytes, at which no more parts are added to a batch.
+/// Body size, in bytes, at which no more requests are added to a batch.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Maximum size of a batched request's key and value, in bytes. A larger write is sent on its own, since its HTTP
 /// headers are cheap compared with its value.
@@ -78,43 +78,44 @@ impl BatchPart {
     }
 }
 
-/// The outcome of one part of a batch.
+/// The outcome of one request that was sent as part of a batch.
 #[derive(Clone)]
 pub(super) enum PartOutcome {
     Responded(Answer, Option<RouteHint>),
     Failed(RequestError),
-    /// The node or a proxy does not accept batches, and the part was not executed. The caller must send its request
+    /// The node or a proxy does not accept batches, and the request was not executed. The caller must send it
     /// separately.
     SendUnbatched,
 }
 
-/// A queued part, with the channel to the caller that waits for it.
+/// A request that is queued for the next batch, with the channel to the caller that waits for it.
 struct QueuedPart {
     part: BatchPart,
-    /// How long the caller waits for this part's outcome.
+    /// How long the caller waits for the outcome of this request.
     timeout: Duration,
     caller: oneshot::Sender<PartOutcome>,
 }
 
-/// The parts that are waiting to be sent to one node.
+/// The requests that are waiting to be sent to one node in a batch.
 #[derive(Default)]
 pub(super) struct BatchQueue(Mutex<BatchQueueState>);
 
 #[derive(Default)]
 struct BatchQueueState {
-    /// The queued parts, keyed by arrival order.
+    /// The queued requests, keyed by arrival order.
     parts: BTreeMap<u64, QueuedPart>,
-    /// Number of parts queued so far, which is also the key of the latest one.
+    /// Number of requests queued so far, which is also the latest request's key in `parts`.
     arrivals: u64,
-    /// Whether a task has been spawned that will send the queued parts.
+    /// Whether a task has been spawned that will send the queued requests.
     has_sender: bool,
 }
 
-/// A caller's handle to its queued part. Dropping the ticket removes the part from the queue if it has not been sent
-/// yet.
+/// A caller's handle to its request in a [`BatchQueue`]. Dropping the handle removes the request from the queue if it
+/// has not been sent yet.
 pub(super) struct BatchTicket<'a> {
     queue: &'a BatchQueue,
-    /// The part's key in the queue. `None` once the part is known to have left the queue.
+    /// The request's arrival number, which identifies it in the queue. `None` once the request is known to have left
+    /// the queue.
     number: Option<u64>,
     outcome: oneshot::Receiver<PartOutcome>,
 }
@@ -131,8 +132,8 @@ impl BatchQueue {
         (BatchTicket { queue: self, number: Some(number), outcome }, !std::mem::replace(&mut state.has_sender, true))
     }
 
-    /// Removes the oldest parts from the queue, as one batch. If the returned flag is `true`, parts remain and the
-    /// caller must spawn another task for them.
+    /// Removes the oldest requests from the queue, as one batch. If the returned flag is `true`, requests remain and
+    /// the caller must spawn another task for them.
     pub fn take(&self) -> (OutgoingBatch, bool) {
         let mut batch = OutgoingBatch::default();
         let mut state = self.state();
@@ -152,7 +153,7 @@ impl BatchQueue {
         (batch, state.has_sender)
     }
 
-    /// Fails all queued parts with `error`. Called when no connection to the node could be opened.
+    /// Fails all queued requests with `error`. Called when no connection to the node could be opened.
     pub fn fail_all(&self, error: &RequestError) {
         let mut state = self.state();
         state.has_sender = false;
@@ -167,14 +168,14 @@ impl BatchQueue {
 }
 
 impl BatchTicket<'_> {
-    /// Waits for the outcome of this ticket's request.
+    /// Waits for the outcome of the queued request.
     pub async fn outcome(&mut self) -> PartOutcome {
         let outcome = (&mut self.outcome).await;
         self.number = None;
         outcome.unwrap_or_else(|_| PartOutcome::Failed(RequestError::Lost("the task of its batch has ended".into())))
     }
 
-    /// Removes the part from the queue. Returns `false` if it was no longer queued, and so may have been sent.
+    /// Removes the request from the batch queue. Returns `false` if it was no longer queued, and so may have been sent.
     pub fn withdraw(&mut self) -> bool {
         self.number.take().is_some_and(|number| self.queue.state().parts.remove(&number).is_some())
     }
@@ -186,14 +187,14 @@ impl Drop for BatchTicket<'_> {
     }
 }
 
-/// Parts that were taken from the queue to be sent in one `POST /batch`.
+/// Requests that were taken from the queue to be sent in one `POST /batch`.
 #[derive(Default)]
 pub(super) struct OutgoingBatch {
     pub body: Vec<u8>,
     pub wants_hints: bool,
     /// The longest timeout of any caller in the batch.
     pub timeout: Duration,
-    /// Each part's channel to its caller, by part index. `None` once the outcome has been delivered.
+    /// For each request in the batch, the channel to its caller. `None` once the outcome has been delivered.
     callers: Vec<Option<oneshot::Sender<PartOutcome>>>,
 }
 
@@ -202,8 +203,8 @@ impl OutgoingBatch {
         self.callers.len()
     }
 
-    /// Reads the response body, and delivers each line to the caller of its part. `own_hint` is the route hint for keys
-    /// that the responding node leads itself.
+    /// Reads the body of the batch response, and delivers each line to the caller that sent the corresponding request.
+    /// `own_hint` is the route hint for keys whose shard the responding node leads itself.
     pub async fn deliver(&mut self, mut body: Incoming, own_hint: Option<RouteHint>) -> Result<(), RequestError> {
         let mut begun = Vec::new();
         while let Some(frame) = body.frame().await {
@@ -243,7 +244,7 @@ impl OutgoingBatch {
         Ok(())
     }
 
-    /// Delivers `outcome` to every part that has no outcome yet.
+    /// Delivers `outcome` to every request of the batch that has no outcome yet.
     pub fn complete_remaining(&mut self, outcome: &PartOutcome) {
         for caller in self.callers.iter_mut().filter_map(Option::take) {
             let _ = caller.send(outcome.clone());

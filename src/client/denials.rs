@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::{Client, http::host_of};
 
-/// How long a node that can reach Prophet may take to learn the current users. It polls every five seconds, and a poll
-/// sent during an outage may have to time out first.
+/// How long a node that can reach Prophet may take to learn of a new user or permission. A node fetches the users from
+/// Prophet every five seconds, and a request sent during an outage may have to time out first.
 const USER_PROPAGATION_DELAY: Duration = Duration::from_secs(8);
 
 /// Tracks how long a tool has been getting only 401 and 403 responses.

@@ -69,7 +69,8 @@ impl Leaders {
                 Event::Put { value, .. } => self.holder = Some(value),
                 Event::Delete(_) | Event::Expire(_) | Event::DeleteRange(_) => self.holder = None,
                 Event::Listed => {}
-                // Report nothing yet: the watch lists the key again, and the holder may turn out to be unchanged.
+                // The watch has missed changes, and will send the election key again. Report nothing until then, since
+                // the leader may turn out to be unchanged.
                 Event::ReadAgain(_) => {
                     self.holder = None;
                     continue;

@@ -1,5 +1,5 @@
-//! The faults that the simulator injects into client requests at [buggify sites](matrixkv_base::buggify). Production clients
-//! contain none of this code.
+//! The faults that the simulator injects into client requests at [buggify sites](matrixkv_base::buggify). Production
+//! clients contain none of this code.
 
 use matrixkv_base::buggify::Pause;
 use matrixkv_env::{Platform, within};

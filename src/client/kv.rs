@@ -49,7 +49,8 @@ use crate::api::keys::{Row, Scanned};
 pub struct Client<E: Env = RealEnv> {
     pub(super) nodes: NodePool,
     pub(super) retries: Option<Arc<Retries>>,
-    /// Only the type of the environment is kept. The nodes are reached through its `Platform`.
+    /// Records only the type of the environment. The client reaches the network through the type-erased `Platform` in
+    /// `nodes`.
     pub(super) env: PhantomData<E>,
 }
 
@@ -96,7 +97,7 @@ impl<E: Env> Client<E> {
     /// sent in a client session, so that a retry does not apply it twice.
     ///
     /// No attempt starts later than `period` after the first, so the period should span several timeouts. It is capped
-    /// at five minutes, because a shard remembers a write for only ten.
+    /// at five minutes, because a shard can recognize a repeated write for only ten minutes.
     ///
     /// A write fails with [`Failure::Invalid`] if the cluster is older than release 0.1.7.
     #[must_use]

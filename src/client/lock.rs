@@ -213,7 +213,7 @@ impl<E: Env> LockTask<E> {
         let is_before_deadline = Box::new(move || env.now() < *until.lock().expect("no holder panics"));
         let key = self.key.clone();
         let holder = self.holder.clone();
-        // If the caller has stopped waiting, this drops the lock, which triggers the release below.
+        // If the caller has stopped waiting, the send fails and drops the `Lock`, which makes this task release it.
         drop(grant.send(Ok(Some(Lock { key, holder, token, lost: lost.signal(), is_before_deadline, release }))));
         let released = match select(&mut is_released, pin!(self.keep_alive())).await {
             Either::Left((released, _)) => released,
@@ -284,7 +284,8 @@ impl<E: Env> LockTask<E> {
         Ok(is_held)
     }
 
-    /// Sets the lock's local deadline to the TTL, less a safety margin, after the request was `sent`.
+    /// Sets the time until which this program considers the lock held: the time at which the request was `sent`, plus
+    /// the TTL, minus a safety margin.
     fn extend_deadline(&self, sent: Instant) {
         planted!(LockFromAnswer, let sent = self.now());
         let until = sent + (self.ttl - self.ttl / MARGIN_TTL_DIVISOR);

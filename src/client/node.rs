@@ -221,7 +221,8 @@ impl NodeClient {
         outcome.unwrap_or_else(|| PartOutcome::Failed(self.timeout_error(timeout, !ticket.withdraw())))
     }
 
-    /// Spawns a task that sends the next batch. No caller can send it, because any of them may be cancelled.
+    /// Spawns a task that sends the next batch. The batch is not sent from the future of one of its requests, because
+    /// that future may be cancelled, which would abort the other requests too.
     fn start_sender(self: Arc<Self>, env: &Platform, connect_timeout: Duration) {
         let own_env = env.clone();
         env.spawn("send a batch", async move { self.send_batch(&own_env, connect_timeout).await });
@@ -254,7 +255,8 @@ impl NodeClient {
         self.state().put_idle(env.now(), connection);
     }
 
-    /// Sends `batch` and delivers each part's outcome. On error, the caller must fail the remaining parts.
+    /// Sends `batch`, and delivers the outcome of each of its requests. On error, the caller must fail the requests
+    /// that have no outcome yet.
     async fn exchange(
         &self,
         env: &Platform,
@@ -269,8 +271,8 @@ impl NodeClient {
                 let own_hint = parse_route_hint(&response);
                 return batch.deliver(response.into_body(), own_hint).await;
             }
-            // A proxy may block the route or a body of this size. No part was executed, so each can be resent on its
-            // own.
+            // A proxy may block `/batch`, or a body of this size. None of the batched requests was executed, so each
+            // can be resent on its own.
             status @ 300..500 if !matches!(status, 401 | 408 | 429) => {
                 self.state().unbatched_until = env.now() + BATCH_RETRY_DELAY;
                 batch.complete_remaining(&PartOutcome::SendUnbatched);
@@ -304,8 +306,8 @@ impl NodeClient {
         state.take_idle(now)
     }
 
-    /// Records a failed request, and ranks the node as silent. Also drops the idle connections: if they are dead too,
-    /// each would leave another write with an unknown outcome.
+    /// Records a failed request, and marks the node as unresponsive so that requests prefer other nodes. Also drops the
+    /// idle connections: if they are dead too, each would leave another write with an unknown outcome.
     pub fn record_failure(&self, now: Instant) {
         let mut state = self.state();
         state.silent_from = Some(state.silent_from.map_or(now, |from| from.min(now)));

@@ -113,8 +113,8 @@ impl NodePool {
         let is_fresh = |node: &NodeClient| answered_as_leader(node).is_some_and(|at| now.since(at) < SILENCE_MAX);
         let place = nodes.iter().position(|node| is_fresh(node) && node.rank(now) == NodeRank::Serving);
         if place.is_none() {
-            // If no node is known by the leader's name, check them all: a node gets a new name with a new data
-            // directory, so any of them may be the leader.
+            // Route hints identify the leader by an opaque name, which changes when a node gets a new data directory.
+            // If no node has reported that name yet, any of them may be the leader, so check them all.
             let is_known = nodes.iter().any(|node| answered_as_leader(node).is_some());
             for node in nodes.iter().skip(1).filter(|node| !is_known || answered_as_leader(node).is_some()) {
                 self.check_readiness(node, now);
@@ -127,8 +127,9 @@ impl NodePool {
         self.leaders.lock().expect("no holder panics")
     }
 
-    /// Returns the nodes, best rank first. Starts a readiness check on each demoted node, so that it can regain its
-    /// rank.
+    /// Returns the nodes in the order in which to try them: serving ones first, then unavailable and unresponsive ones.
+    /// Starts readiness checks on the nodes that are not serving, so that they can be preferred again once they
+    /// recover.
     pub fn by_rank(&self) -> Vec<&Arc<NodeClient>> {
         let now = self.env.now();
         let mut ranked: Vec<_> = self.all.iter().map(|node| (node.rank(now), node)).collect();

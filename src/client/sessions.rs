@@ -24,12 +24,13 @@ pub(super) struct SessionPool {
 
 #[derive(Default)]
 struct SessionPoolState {
-    /// The cluster version, cached once a node has reported one that this build supports. A cluster's version never
-    /// decreases.
+    /// The cluster version, cached once a node has reported one that this build supports. Caching is safe because a
+    /// cluster's version never decreases.
     version: Option<ClusterVersion>,
     /// Number of sessions created so far.
     slots: usize,
-    /// The slots of idle sessions. Reused in LIFO order, so that surplus sessions expire when concurrency drops.
+    /// The slot numbers of the idle sessions. They are reused in LIFO order, so that surplus sessions stay unused and
+    /// expire when concurrency drops.
     free_slots: Vec<usize>,
     last_number: u64,
     /// Microseconds added to this machine's clock to derive sequence numbers. Raised when a shard rejects a number as
@@ -37,8 +38,8 @@ struct SessionPoolState {
     clock_offset_micros: u64,
 }
 
-/// A session that is leased to one write. Dropping the lease frees the session, whose next write implicitly
-/// acknowledges this one.
+/// A client session that one write has borrowed from the pool. Dropping the lease returns the session. The session's
+/// next write then tells the shard that it can forget the result of this one.
 pub(super) struct SessionLease<'a> {
     sessions: &'a SessionPool,
     slot: usize,
@@ -76,9 +77,9 @@ impl SessionPool {
     /// Leases a session for one write, with a sequence number of `at_least` or higher.
     pub fn lease(&self, unix_time: Duration, at_least: u64) -> SessionLease<'_> {
         let mut state = self.state();
-        // A shard cannot tell a new session from an expired one, so it rejects sequence numbers that expired sessions
-        // have reached. Numbers derived from the clock stay above those. A wrong clock costs only one rejection, from
-        // which the client learns the offset.
+        // Derive sequence numbers from the clock. A shard cannot tell a new session from an expired one, so it rejects
+        // numbers that expired sessions have reached, and clock-based numbers stay above those. If this machine's clock
+        // is behind, one write is rejected, and the rejection tells the client how much to add.
         let micros = unix_time.as_micros() as u64;
         state.clock_offset_micros = state.clock_offset_micros.max(at_least.saturating_sub(micros));
         state.last_number = micros.saturating_add(state.clock_offset_micros).max(state.last_number.saturating_add(1));

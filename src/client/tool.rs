@@ -42,8 +42,8 @@ impl ToolClient {
     /// Creates a client that retries each request for up to `timeout`.
     pub fn new(env: &Platform, addresses: &[String], timeout: Duration) -> Self {
         let mut retries = Retries::new(timeout, env.rng());
-        // Bypass the usual cap on the retry period, which keeps retries within the lifetime of an `Idempotency-Key`. A
-        // session has no such limit.
+        // Bypass the usual cap on the retry period. The cap keeps retries within the time for which a shard remembers
+        // an `Idempotency-Key`, but writes in a client session are deduplicated without such a limit.
         retries.period = timeout;
         // Use round-robin instead of route hints. A bulk load has sorted keys, so hints would send all its requests to
         // one leader at a time.
@@ -97,8 +97,9 @@ impl ToolClient {
         buggify!(Backups, "tool-write-late");
         let attempts = Mutex::new(Attempts::default());
         let classify = |response| match final_response(response) {
-            // The session records only results that a shard decided (200 or 412). After any other status, the earlier
-            // attempt may still take effect.
+            // An earlier attempt has an unknown outcome. Only a result from the shard itself (200 or 412) is recorded
+            // in the session, and so prevents that attempt from being applied later. Report any other status as a
+            // failure.
             Ok(refusal) if lock(&attempts).may_have_happened() && !matches!(refusal.status, 200 | 412) => {
                 Err(failure_from_response(&refusal))
             }

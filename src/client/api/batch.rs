@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 pub const PATH: &str = "/batch";
 /// The media type of batch requests and responses: one JSON object per line.
 pub const MEDIA_TYPE: &str = "application/x-ndjson";
-/// The maximum number of parts in a batch.
+/// The maximum number of operations in one `POST /batch` request.
 pub const PARTS_MAX: usize = 1000;
 
 /// One line of a batch: the equivalent of a request to `/kv/KEY`, with its headers and parameters as fields.
@@ -48,7 +48,7 @@ fn not_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Text<'d
     Text::deserialize(deserializer).map(Some)
 }
 
-/// The operation of a batch part.
+/// The kind of operation on one line of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PartKind {
@@ -60,11 +60,11 @@ pub enum PartKind {
     Delete,
 }
 
-/// One line of a batch response. Lines arrive in the order in which their parts complete.
+/// One line of a batch response. Lines arrive in the order in which their operations complete.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "kebab-case", bound = "'de: 'a")]
 pub struct PartResponse<'a> {
-    /// The index of the part in its batch, from 0.
+    /// The index of the operation in the batch request, from 0.
     pub part: usize,
     /// The HTTP status that `/kv/KEY` would have returned.
     pub status: u16,

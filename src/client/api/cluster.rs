@@ -73,7 +73,7 @@ pub struct Replica {
     pub role: ReplicaRole,
     /// Whether the replica is a learner, which is still catching up and has no vote.
     pub learner: bool,
-    /// Whether the replica is damaged and out of service.
+    /// Whether the replica is corrupt and out of service.
     pub quarantined: bool,
 }
 
@@ -160,7 +160,7 @@ pub struct Stores {
     pub stores: Vec<Store>,
 }
 
-/// The data folder of a node, as Prophet knows it.
+/// A store: the data directory of one node, as Prophet knows it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -182,7 +182,7 @@ pub struct Store {
     pub available: u64,
     /// The number of replicas on the store.
     pub shard_count: u64,
-    /// The number of those replicas that are leaders of their shards.
+    /// The number of the store's replicas that are leaders of their shards.
     pub leader_count: u64,
     /// The state that Prophet has assigned to the store.
     pub state: StoreState,
@@ -204,7 +204,7 @@ pub enum StoreState {
     Down,
     /// An administrator has asked for all replicas to be moved off the store.
     Draining,
-    /// An administrator has given the store up, and it may not rejoin.
+    /// An administrator has declared the store permanently lost, and it may not rejoin.
     Lost,
     /// The store was drained and removed, and may not rejoin.
     Removed,

@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::users::Role;
 use crate::row_format::{escape, unescape};
 
-/// The header that gives `/export`, and an administrator's `/scan` and `/txn`, access to the rows of the etcd layer. A
-/// write with this header first reserves the key range of those rows.
+/// The header that gives `/export`, and an administrator's `/scan` and `/txn`, access to the internal rows in which the
+/// etcd API stores its data. A write with this header first marks the key range of those rows as reserved for the etcd
+/// API.
 pub const ETCD_ROWS_HEADER: (&str, &str) = ("etcd-rows", "true");
 
 /// A page of the rows of one shard. Its keys and values are escaped as in the files of a backup.
@@ -25,12 +26,13 @@ pub struct Page {
     pub rows: String,
     /// The key at which the next shard begins; empty if no other shard follows.
     pub end: String,
-    /// The parameters of the next page, which shows the same moment; null at the end of the shard.
+    /// The parameters of the next page, which is read at the same point in time; null at the end of the shard.
     pub next: Option<Next>,
     /// For each row with a TTL: its line number, counted from 0, and its remaining TTL in milliseconds.
     pub ttls: Vec<(usize, u64)>,
-    /// The Unix time in milliseconds from which the TTLs count. It is about a second after the page's moment, so that
-    /// no key expires early. It is absent if the shard never had a TTL, and before cluster version 18.
+    /// The Unix time in milliseconds from which the TTLs count. It is about a second after the point in time that the
+    /// page shows, so that no key expires early. It is absent if the shard never had a TTL, and before cluster version
+    /// 18.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stamp: Option<u64>,
     /// The id of the cluster.
@@ -45,11 +47,13 @@ pub struct Page {
 pub struct Next {
     /// The first key of the next page.
     pub from: String,
-    /// The id of the view from which all pages of the export are read. It is empty if the export uses a cut.
+    /// The id of the point-in-time view of the shard from which all pages of the export are read. It is empty if the
+    /// export uses a cut (a consistent snapshot of all shards).
     pub view: String,
 }
 
-/// The wall clock of a cluster. A restore subtracts the time since the `stamp` of its rows from their TTLs.
+/// The wall-clock time of a cluster. A restore uses it to shorten each key's TTL by the time that has passed since the
+/// backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -84,7 +88,8 @@ pub struct Metadata {
     pub users: Vec<ExportedUser>,
     /// All settings by their names, with values as `POST /config` takes them.
     pub settings: BTreeMap<String, String>,
-    /// The highest generation that occurs in key versions. Each recovery and each restore from a backup raises it.
+    /// The highest generation (the high bits of a version number) among the versions of the cluster's keys. Each
+    /// recovery and each restore from a backup starts a new generation, so that no version is reused.
     #[serde(default)]
     pub generation: u64,
 }
@@ -127,7 +132,7 @@ pub enum BackupCommand {
     /// A continuous backup has saved a new point in time that can be restored.
     #[serde(rename_all = "kebab-case")]
     Point {
-        /// The age of the point: milliseconds since its cut was taken.
+        /// The age of the restore point: milliseconds since its consistent snapshot was taken.
         age_ms: u64,
     },
     /// A backup of another cluster is about to be restored. All later key versions will be higher than those of that
@@ -138,45 +143,49 @@ pub enum BackupCommand {
     },
 }
 
-/// A request for the revisions of all shards in a cut.
+/// A request for the revisions of all shards in a cut (a consistent snapshot of all shards).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RevisionsRequest {
-    /// The id of a cut from `POST /cuts`.
+    /// The id of a consistent snapshot, from `POST /cuts`.
     pub cut: String,
 }
 
-/// The revisions of all shards in a cut. A continuous backup uses them to find the changes up to its next cut.
+/// The revisions of all shards in a cut (a consistent snapshot). A continuous backup uses them to find the changes
+/// between this snapshot and its next one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Revisions {
     /// The id of the cluster.
     pub cluster_id: u64,
-    /// The names of the stores that hold the cut. A store gets a new name at each start. The revisions of two cuts are
-    /// comparable only if these lists share a name, since copies of the data folders reuse revisions.
+    /// The stores that hold the snapshot, each under a name that changes whenever its node starts. The revisions of two
+    /// snapshots are comparable only if their lists share a name. Otherwise the cluster may have been restarted from a
+    /// copy of its data directories, and would reuse revisions.
     pub stores: Vec<String>,
     /// All shards, ascending. Each ends where the next one begins.
     pub shards: Vec<ShardRevision>,
-    /// For each shard that has a stamp: its id, and the time in milliseconds on the shard's clock, by which its TTLs
-    /// are measured.
+    /// For each shard whose exported pages have a `stamp`: the shard's id, and the time in milliseconds on the shard's
+    /// own clock, by which its TTLs are measured.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub times: Vec<(u64, u64)>,
-    /// The highest `stamp` of the shards in `times`, with the same meaning as in a page of `/export`.
+    /// The Unix time in milliseconds from which TTLs count, as in a page of `/export`. It is the latest such time among
+    /// the shards in `times`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stamp: Option<u64>,
     /// The error message, which is empty on success.
     pub error: String,
 }
 
-/// A shard in a cut. Its keys are escaped as in the files of a backup.
+/// The state of one shard in a cut (a consistent snapshot of all shards). Its keys are escaped as in the files of a
+/// backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ShardRevision {
     /// The first key of the shard.
     pub start: String,
-    /// The revision of the shard in the cut.
+    /// The revision of the shard in the snapshot.
     pub revision: u64,
     /// The keys that transactions have locked, which may change without a new revision. The field is absent if there
     /// are none.
@@ -195,16 +204,16 @@ pub struct EscapedRange {
     pub end: String,
 }
 
-/// A request for the keys that changed between an earlier revision and a cut.
+/// A request for the keys that changed between an earlier revision and a cut (a consistent snapshot of all shards).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ChangesRequest {
-    /// The id of a cut from `POST /cuts`.
+    /// The id of a consistent snapshot, from `POST /cuts`.
     pub cut: String,
-    /// A key range within one shard of the cut.
+    /// A key range that lies within one shard of the snapshot.
     pub range: EscapedRange,
-    /// The revision that the range had in an earlier cut, or the `next` of the previous page.
+    /// The revision that the range had in an earlier snapshot, or the `next` of the previous page.
     pub after: u64,
 }
 
@@ -217,21 +226,21 @@ pub struct ChangesPage {
     /// Ranges in which any key may have changed, because the range was deleted or the store no longer has its change
     /// history.
     pub ranges: Vec<EscapedRange>,
-    /// The `after` of the next page; null if this page reaches the cut.
+    /// The value of `after` with which to request the next page; null if this page has all remaining changes.
     pub next: Option<u64>,
     /// The error message, which is empty on success.
     pub error: String,
 }
 
-/// A request for selected rows of a cut. It has either `keys` or `range`.
+/// A request for selected rows of a cut (a consistent snapshot of all shards). It has either `keys` or `range`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RowsRequest {
-    /// The id of a cut from `POST /cuts`.
+    /// The id of a consistent snapshot, from `POST /cuts`.
     pub cut: String,
-    /// The keys to read, in ascending order and escaped as in the files of a backup. A key before `next` that is not in
-    /// the page does not exist.
+    /// The keys to read, in ascending order and escaped as in the files of a backup. If a requested key is missing from
+    /// the response, and sorts before the start of the next page, it does not exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
     /// A range whose keys are all read.

@@ -84,8 +84,8 @@ pub struct Scanned<R = Row> {
     /// The `start-base64` or `end-base64` of the next page, if that key is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_base64: Option<String>,
-    /// The `cut` to pass for the next page, so that it shows the same moment. It is present only if the scan uses a cut
-    /// and has another page.
+    /// The id of the consistent snapshot, to pass as `cut` so that the next page shows the same point in time. It is
+    /// present only if the scan uses a snapshot and has another page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut: Option<String>,
     /// With `count-only`: the number of keys before `next`. There are no rows then.
@@ -99,7 +99,7 @@ pub struct Scanned<R = Row> {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Cut {
-    /// The id of the cut, to be passed as the parameter `cut`.
+    /// The id of the consistent snapshot, to be passed as the parameter `cut`.
     pub cut: String,
     /// The error message, which is empty on success.
     pub error: String,

@@ -32,14 +32,16 @@ pub struct Keyspace {
     pub leases: Option<u64>,
     /// The number of watchers, summed over the nodes that respond.
     pub watchers: u64,
-    /// The number of revisions that are in the keyspace's log but not applied yet. Writes wait if too many accumulate.
+    /// The number of revisions that are committed to the keyspace's write log, but not yet applied to its keys. Writes
+    /// wait if too many accumulate.
     pub lag: i64,
-    /// The node that most recently sequenced the keyspace's writes; `null` if there is none.
+    /// The node that most recently acted as the keyspace's sequencer, which orders its writes and assigns their
+    /// revisions; `null` if there is none.
     pub sequencer: Option<String>,
 }
 
 impl Keyspace {
-    /// The display name of the keyspace that is used without users, whose internal name is empty. No user can have this
-    /// name.
+    /// The display name of the etcd keyspace that clients use when the cluster has no users. Its internal name is
+    /// empty. No user can have this name.
     pub const DEFAULT: &str = "default";
 }

@@ -1,7 +1,7 @@
 //! The JSON bodies of the HTTP API, shared by the server, the client and `ctl`.
 //!
 //! Invariants:
-//! - these types need no other module, so the client builds without the server
+//! - these types depend on no server code, so the client builds without the server
 //!   (test `modules_import_only_those_below_them`);
 //! - none of these types is sent between nodes, where a type must not gain a field (by construction);
 //! - fields are serialized in the order in which they are declared (by construction);

@@ -10,7 +10,7 @@ pub struct Operators {
     pub running: Vec<Operator>,
     /// The operators that finished recently.
     pub recent: Vec<Operator>,
-    /// The latest decisions about stores.
+    /// Prophet's latest decisions to change the state of a store.
     pub decisions: Vec<Decision>,
     /// The number of operators that the current leader has started.
     pub total: u64,
@@ -102,7 +102,7 @@ pub enum Admin {
         /// The id of the store.
         store: u64,
     },
-    /// Gives up a store whose data are permanently lost, so that its shards continue without it.
+    /// Declares a store permanently lost, so that its shards continue without it.
     GiveUp {
         /// The id of the store.
         store: u64,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::Range;
 
-/// A preview of what giving up some stores would do.
+/// A preview of what would happen if some stores were declared permanently lost.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -13,9 +13,9 @@ pub struct Recovery {
     pub left: Vec<NamedStore>,
     /// The stores that are not listed as lost, but have not responded. A recovery cannot begin without them.
     pub silent: Vec<NamedStore>,
-    /// The stores that are listed as lost, but have responded. They cannot be given up.
+    /// The stores that are listed as lost, but have responded. They cannot be declared lost while they run.
     pub running: Vec<NamedStore>,
-    /// The stores that are listed as lost, and whose nodes have set files aside as damaged. These files may contain
+    /// The stores that are listed as lost, and whose nodes have quarantined corrupt files. These files may contain
     /// writes that the recovery loses.
     #[serde(default)]
     pub files_aside: Vec<NamedStore>,
@@ -65,7 +65,7 @@ pub struct Outlook {
     pub is_final: bool,
 }
 
-/// What happens to a shard when the lost stores are given up.
+/// What happens to a shard when the cluster is recovered without the lost stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -86,7 +86,7 @@ pub struct Lost {
     /// The names of the nodes.
     pub lost: Vec<String>,
     /// The ids of the lost nodes' stores. They make a retry safe even after these nodes have returned with empty data
-    /// folders.
+    /// directories, and so with new stores.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stores: Option<Vec<u64>>,
 }

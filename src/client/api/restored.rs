@@ -4,23 +4,25 @@ use serde::{Deserialize, Serialize};
 
 use super::{cluster::Range, recovery::NamedStore};
 
-/// A node's view of a restore from volume snapshots.
+/// The state of a restore from volume snapshots, as one node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Restored {
-    /// The name of the restore for which the node waits, or else of its last one; empty if there is none.
+    /// The name of the restore that the node is waiting to complete, or else of its last restore; empty if there is
+    /// none.
     pub name: String,
     /// The state of the restore in `name`.
     pub state: RestoreState,
-    /// The stores for which the node waits.
+    /// The stores that have not joined the restore yet, and for which the node waits.
     pub missing: Vec<NamedStore>,
-    /// The stores that were given up. The cluster continues without them.
+    /// The stores that were declared permanently lost. The cluster continues without them.
     pub given_up: Vec<NamedStore>,
-    /// The key ranges that may lack writes from before the oldest snapshot. The list is known only when no store is
-    /// missing.
+    /// The key ranges that may have lost writes, even ones made before the oldest volume snapshot was taken. The list
+    /// is known only when no store is missing.
     pub losses: Vec<LostKeys>,
-    /// The reason why the node waits, or why this start has restored nothing, with the remedy; otherwise empty.
+    /// The reason why the node is waiting, or why it restored nothing when it last started, with the remedy; otherwise
+    /// empty.
     pub why: String,
 }
 
@@ -29,23 +31,24 @@ pub struct Restored {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum RestoreState {
-    /// The node's data folder has not taken part in any restore.
+    /// The node's data directory has not taken part in any restore.
     #[default]
     None,
-    /// The node is waiting for the restore to be decided, and has changed no data.
+    /// The node is waiting for other stores or for an administrator's confirmation, and has changed no data.
     Waiting,
-    /// The restore is decided: each shard continues from the most recent of its logs, or has already done so.
+    /// The nodes have agreed on how to restore: each shard continues from the most recent raft log among its replicas,
+    /// or has already done so.
     Decided,
 }
 
-/// A key range for which the restored data folders lack a majority of the replicas.
+/// A key range for which the restored data directories lack a majority of the replicas.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct LostKeys {
     /// The key range.
     pub range: Range,
-    /// Whether no data folder has a replica of the range, so that it starts empty.
+    /// Whether no restored data directory has a replica of the range, so that it starts empty.
     pub is_empty: bool,
 }
 
@@ -56,10 +59,10 @@ pub struct LostKeys {
 pub struct ConfirmRestore {
     /// The name of the restore, as in the configuration key `restored`.
     pub name: String,
-    /// The missing stores to give up permanently, by node name or store id.
+    /// The missing stores to declare permanently lost, by node name or store id.
     #[serde(default)]
     pub without: Vec<String>,
-    /// Whether to continue the restore despite its losses.
+    /// Whether to continue the restore even though some key ranges may lose writes.
     #[serde(default)]
     pub accept_loss: bool,
 }

@@ -10,7 +10,7 @@ use super::ErrorCode;
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Status {
-    /// Whether the cluster has no problems other than notices.
+    /// Whether the cluster has no problems, apart from those with the severity `notice`.
     pub healthy: bool,
     /// The number of stores that are in use and respond.
     pub stores: usize,
@@ -164,7 +164,7 @@ pub struct Version<'a> {
     pub version: &'a str,
     /// The version of the messages between nodes.
     pub wire: u8,
-    /// The version of the files in the data folder.
+    /// The format version of the files in the data directory.
     pub data_format: u64,
     /// The version of the cluster, as far as this node knows it; 0 before the node has registered.
     pub cluster_version: u16,

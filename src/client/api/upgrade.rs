@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum UpgradeCommand {
-    /// Finishes an upgrade that nodes hold open. No node can be rolled back after that.
+    /// Finalizes a rolling upgrade that `hold-upgrade` has kept reversible. No node can be rolled back after that.
     Finish {},
 }
 
@@ -39,8 +39,9 @@ pub struct UpgradedNode {
     pub name: String,
     /// The newest cluster version that the node's build supports.
     pub build: u16,
-    /// The cluster version that a build must support to open the node's data folder.
+    /// The cluster version that a build must support to open the node's data directory.
     pub folder: u16,
-    /// Whether the node holds the upgrade open (`hold-upgrade`), so that a rollback stays possible.
+    /// Whether the node has `hold-upgrade` set, which keeps the upgrade from being finalized so that a rollback stays
+    /// possible.
     pub holds: bool,
 }

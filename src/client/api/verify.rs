@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Verify {
-    /// Deletes the keys whose values are known to be damaged on all their replicas, instead of beginning a scrub.
+    /// Deletes the keys whose values are known to be corrupt on all their replicas, instead of beginning a scrub.
     #[serde(default)]
     pub delete_lost: bool,
 }
@@ -25,7 +25,7 @@ pub struct Verified {
     pub error: String,
 }
 
-/// The progress of one store's scrub, and the damage that is known.
+/// The progress of one store's scrub, and the corruption found so far.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -40,13 +40,13 @@ pub struct VerifiedStore {
     pub bytes_read: u64,
     /// The bytes of keys and values in the store when the scrub began.
     pub bytes_total: u64,
-    /// The number of damaged values that the store has repaired since its node started.
+    /// The number of corrupt values that the store has repaired since its node started.
     pub repaired: u64,
-    /// The number of damaged values that the store has not repaired yet.
+    /// The number of corrupt values that the store has not repaired yet.
     pub damaged: u64,
-    /// Up to 100 keys whose values are damaged on all replicas. Bytes other than printable ASCII are escaped.
+    /// Up to 100 keys whose values are corrupt on all replicas. Bytes other than printable ASCII are escaped.
     pub lost_keys: Vec<String>,
-    /// The error that revealed a damaged file on the store; null if there is none.
+    /// The error that revealed a corrupt file on the store; null if there is none.
     pub damaged_file: Option<String>,
     /// The ids of the shards whose rows on this store do not match the replica's hash. These replicas are replaced.
     pub miscounted: Vec<u64>,
@@ -59,7 +59,7 @@ pub struct VerifiedStore {
 pub enum ScrubState {
     /// The store does not respond.
     Silent,
-    /// No scrub has begun since the node started, or a damaged file has aborted it.
+    /// No scrub has begun since the node started, or a corrupt file has aborted it.
     Idle,
     /// The store is reading its data.
     Reading,

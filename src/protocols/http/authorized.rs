@@ -20,7 +20,7 @@ use super::{
     responses::error_response,
 };
 
-/// The state of the router: a gateway that acts for no client yet.
+/// The axum router's shared state: a gateway that is not yet bound to any client or user.
 #[derive(Clone)]
 pub(super) struct AppState(pub Gateway);
 

@@ -56,7 +56,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 const HEADERS: [(HeaderName, &str); 2] =
     [(header::CONTENT_TYPE, MEDIA_TYPE), (HeaderName::from_static("x-accel-buffering"), "no")];
 
-/// One or more response lines, and whether they are the last ones of the batch.
+/// One or more lines of a batch response, and whether they are the last lines of that response.
 type Chunk = (Bytes, bool);
 
 /// Handles `POST /batch`. The response is streamed unless all parts complete within the first chunk.
@@ -99,8 +99,8 @@ pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<
     Ok(response)
 }
 
-/// Runs all parts concurrently and sends their response lines to `chunks`. Stops early if the client disconnects.
-/// `_body` is kept so that its reservation covers the parts' values.
+/// Runs all operations of a batch concurrently, and sends their response lines to `chunks`. Stops early if the client
+/// disconnects. `_body` is kept alive so that its memory reservation covers the operations' values.
 async fn run_parts(
     gateway: Gateway,
     parts: Vec<Result<Op, ApiError>>,
@@ -113,7 +113,7 @@ async fn run_parts(
     let mut client_gone = pin!(chunks.closed());
     while let Either::Left((Some(first), _)) = select(running.next(), client_gone.as_mut()).await {
         let mut next = Some(first);
-        // Parts that complete together share a chunk, and thus a single socket write.
+        // Operations that complete together share a response chunk, and thus a single socket write.
         while let Some(ended) = next.take() {
             planted!(NumberPartsByEnd, let ended = CompletedPart { part: count - running.len() - 1, ..ended });
             lines.write_part(&gateway, ended);
@@ -125,11 +125,11 @@ async fn run_parts(
     }
 }
 
-/// The result of one part of a batch.
+/// The result of one part (a single get, set or delete) of a `POST /batch` request.
 struct CompletedPart {
-    /// The part's index in the batch.
+    /// The index of the operation within its batch.
     part: usize,
-    /// The part's key. Empty if the part is invalid.
+    /// The key of the operation. Empty if the operation failed validation.
     key: Bytes,
     result: Result<OpResult, ApiError>,
 }
@@ -160,7 +160,7 @@ struct BatchResponseWriter {
 }
 
 impl BatchResponseWriter {
-    /// Appends the response line for a completed part.
+    /// Appends the response line for a completed operation of the batch.
     fn write_part(&mut self, gateway: &Gateway, CompletedPart { part, key, result }: CompletedPart) {
         self.write_formatted(format_args!(r#"{{"part":{part}"#));
         match result {
@@ -177,7 +177,8 @@ impl BatchResponseWriter {
             Ok(_) => self.write_error(&Error::unexpected_reply("a part").may_have_happened().into()),
             Err(error) => self.write_error(&error),
         }
-        // Look up the hint only after the part has run, because running it refreshes a stale entry in the route cache.
+        // Look up the route hint only after the operation has run, because running it refreshes a stale entry in the
+        // route cache.
         if self.wants_hints
             && let Some(hint) = gateway.route_hint(Some(&key)).filter(|hint| hint.remote_leader.is_some())
             && let hint = hint.to_string()

@@ -35,7 +35,7 @@ pub(super) async fn charge_response(budget: &Budget, response: Response) -> Resu
     attach_to_response(budget.responses.try_reserve_capped(bytes as usize)?, response).await
 }
 
-/// Attaches the reservation `share` to a response, to be released when the client has read the body or disconnected.
+/// Attaches a memory reservation to a response, to be released when the client has read the body or disconnected.
 pub(super) async fn attach_to_response(
     share: impl Send + 'static,
     response: Response,
@@ -45,7 +45,7 @@ pub(super) async fn attach_to_response(
     Ok(Response::from_parts(head, Body::from(attach_reservation(bytes, share))))
 }
 
-/// Ties the reservation `share` to the lifetime of `bytes`. Attaching it to the body would release it too soon: hyper
+/// Ties a memory reservation to the lifetime of `bytes`. Attaching it to the body would release it too soon: hyper
 /// drops a body early, but keeps its bytes until they are written.
 pub(super) fn attach_reservation(bytes: Bytes, share: impl Send + 'static) -> Bytes {
     Bytes::from_owner(ReservedBytes { bytes, _reservation: share })

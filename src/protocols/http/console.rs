@@ -106,8 +106,8 @@ async fn events(gateway: Viewer) -> Response {
     (event_source::HEADERS, Body::from_stream(stream::select(state, traffic).map(Ok::<_, Infallible>))).into_response()
 }
 
-/// Waits until the next poll is due. Returns `None` if the user has lost access or the node is shutting down, so that
-/// an open console never delays a shutdown.
+/// Waits until it is time to poll the cluster again for a web console. Returns `None` if the user has lost access or
+/// the node is shutting down, so that an open console never delays a shutdown.
 async fn wait_for_next_poll(gateway: &Viewer, is_first: bool) -> Option<()> {
     gateway.reauthenticate().caller().require_role(Role::Viewer).ok()?;
     (is_first || within(&gateway.env, POLL_INTERVAL, gateway.stop.raised()).await.is_none()).then_some(())
@@ -145,12 +145,12 @@ impl NodeTraffic {
     }
 }
 
-/// Returns server-sent events with the current request counts, the samples after `cursor`, and the timeline if it has
-/// changed.
+/// Returns server-sent events for the web console: the current request counts, the load samples after `cursor`, and the
+/// event timeline if it has changed.
 async fn traffic_events(gateway: &Viewer, sent: &mut SentEventHashes, cursor: &mut TelemetryCursor) -> String {
     let (nodes, mut timeline) = join(gateway.health_checker().traffic(), timeline::collect(gateway)).await;
     let mut text = event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
-    // `timeline::collect` above has also copied the latest samples from the other nodes.
+    // The call to `timeline::collect` has also fetched the other nodes' latest load samples into the local telemetry.
     text += &event("samples", &SamplesEvent::collect_after(&gateway.metrics.telemetry, gateway.env.now(), cursor));
     keep_latest_of_each_kind(&mut timeline.events);
     append_if_changed(&mut text, sent, "timeline", &timeline);
@@ -175,7 +175,8 @@ fn keep_latest_of_each_kind(events: &mut Vec<TimelineEvent>) {
 /// so that it is never empty.
 async fn cluster_state_events(gateway: &Viewer, sent: &mut SentEventHashes) -> String {
     let mut text = ":\n\n".to_owned();
-    // Only administrators get the `top` report, because it contains keys that a viewer may not read.
+    // Only administrators get the `top` report (the busiest users and keys), because it contains keys that a viewer may
+    // not read.
     let admin = Admin::new(gateway.reauthenticate()).ok();
     let top = OptionFuture::from(admin.as_ref().map(top::collect));
     let (cluster, diagnosis, operators, top, loads) = join5(

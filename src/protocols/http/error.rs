@@ -74,7 +74,8 @@ impl ApiError {
             Cause::Internal => (UNAVAILABLE, ErrorCode::Internal),
         };
         let (status, next_number) = match (error.outcome(), error.cause()) {
-            // Omit the next sequence number: the client would resend the write as a new one, and might apply it twice.
+            // If the outcome is unknown, omit the session's next sequence number. Given that number, the client would
+            // resend the write as a new one, and might apply it twice.
             (Outcome::Unknown, _) => (StatusCode::GATEWAY_TIMEOUT, None),
             (Outcome::NotDone, Cause::StaleSequenceNumber { next }) => (status, Some(next)),
             (Outcome::NotDone, _) => (status, None),

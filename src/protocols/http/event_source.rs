@@ -68,7 +68,8 @@ impl EventSource {
     pub fn error_stream(self, error: String) -> Response {
         let mut stream = format!("retry: {RETRY_MILLIS}\n").into_bytes();
         stream.extend(Event::Error { code: Code::Unavailable, error }.lines());
-        // Repeat the last event id. Otherwise a client that resets its id for each stream would lose its position here.
+        // Repeat the `Last-Event-ID` of the request. Some clients forget the id whenever a new stream begins, and would
+        // otherwise lose their position in the watch.
         if let Some(id) = self.last_event_id {
             stream.extend([b"id: ", id.as_bytes(), b"\n"].concat());
         }

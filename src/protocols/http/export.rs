@@ -74,8 +74,9 @@ async fn export_page(gateway: &Exporter, asked: Result<ExportParams, ApiError>) 
     write_page(gateway, page, snapshot.is_some()).unwrap_or_else(|full| error_response(&ApiError::for_key("", full)))
 }
 
-/// Encodes an export page as a JSON response. Pages of a consistent snapshot omit the id of the store's pinned view,
-/// since the snapshot's id already selects that view.
+/// Encodes an export page as a JSON response. A page normally has the id of the point-in-time view that the store keeps
+/// open for the next page. Pages of a cluster-wide consistent snapshot omit it, since the snapshot's id already selects
+/// that view.
 pub(super) fn write_page(
     gateway: &Gateway,
     mut page: Exported,
@@ -116,7 +117,7 @@ pub(super) async fn metadata(gateway: Exporter) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() })))
 }
 
-/// Handles `GET /time`: returns the cluster's current time.
+/// Handles `GET /time`: returns the latest Unix time that the clocks of a majority of the nodes have reached.
 pub(super) async fn time(Authorized(gateway): Authorized) -> Result<Response, ApiError> {
     if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) {
         return Err(ApiError::needs_version("some nodes run a build without /time, or hold the upgrade open"));
@@ -176,7 +177,8 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
     Ok(ExportParams { from, view, snapshot, bytes_max })
 }
 
-/// Parses the query parameter `view`, which has the form `STORE.INCARNATION.NUMBER`.
+/// Parses the query parameter `view`, the id of the point-in-time view that a store keeps open between the pages of an
+/// export. It has the form `STORE.INCARNATION.NUMBER`, where the incarnation identifies one run of the node.
 fn parse_view(text: &str) -> Option<HeldView> {
     let numbers: Result<Vec<u64>, _> = text.split('.').map(str::parse).collect();
     let [store, incarnation, number] = numbers.ok()?[..] else { return None };

@@ -46,14 +46,14 @@ pub(super) enum StringEncoding {
 /// Builds a JSON response incrementally, and reserves memory for it as it grows.
 pub(super) struct JsonBuilder<'a> {
     pool: &'a Pool,
-    /// How many more bytes may be charged to the memory pool for responses. The cap lets a response larger than the
-    /// pool succeed when the pool is otherwise unused.
+    /// How many more bytes of this response may be charged to the memory pool. Bytes beyond the cap are not charged, so
+    /// that a response larger than the whole pool can still succeed when the pool is otherwise unused.
     chargeable_bytes_left: usize,
     /// Upper bound on the escaped bytes that a connection buffers at any time.
     buffered_bytes_max: usize,
     reservations: Vec<Reservation>,
-    /// The segments of the response before `tail`, each with the encoding still to be applied. `None` marks finished
-    /// JSON.
+    /// The segments of the response that precede `tail`. Each has the encoding to apply when it is sent, or `None` if
+    /// it is already valid JSON.
     parts: VecDeque<(Option<StringEncoding>, Bytes)>,
     /// Total length of `parts` after escaping, in bytes.
     length: usize,

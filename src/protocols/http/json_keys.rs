@@ -50,7 +50,7 @@ async fn write(
     if !write.is_plain() {
         return Box::pin(write.run(gateway, &name, key, edit)).await;
     }
-    // Fast path for a write without conditions, TTL or retry id.
+    // Fast path for a write without conditions, TTL, idempotency key or client session.
     let op = Op::Write(wire::Write::plain(key, edit));
     let _in_flight = gateway.admit(op.name()).map_err(|full| ApiError::for_key(&name, full))?;
     Ok(key_response(&name, gateway.execute(op).await, false))

@@ -56,7 +56,8 @@ pub(super) async fn kv(gateway: Gateway, Parts { method, uri, headers, .. }: Par
     };
     probe_each!(response.as_ref().is_ok_and(is_served), "HTTP serves a key with", method, &METHODS);
     let mut response = response.unwrap_or_else(|error| error_response(&error));
-    // Look up the hint only after the request has run, because running it refreshes a stale entry in the route cache.
+    // Look up the route hint only after the request has run, because running it refreshes a stale entry in the route
+    // cache.
     if let Some(key) = hinted_key {
         add_hint(&mut response, gateway.route_hint(Some(&key)));
     }
@@ -131,7 +132,8 @@ async fn get(
         Ok(found) => found,
         failed => return Ok(key_response(name, failed, false)),
     };
-    // Use the read error format: its `found` field distinguishes a missing key from the 404 for an unknown path.
+    // Respond in the JSON format of a read. Its `found` field lets a client tell a missing key from an unknown path,
+    // which also gets a 404.
     let Some(Found { version, millis_left, value }) = found else {
         return Ok(key_read_error(&ApiError::new(StatusCode::NOT_FOUND, name, "the key is missing")));
     };

@@ -17,8 +17,8 @@ use super::{
     views,
 };
 
-/// Replaces the reason for a failed readiness check on the monitoring port. The real reason is free text, and may
-/// reveal a key or a user name.
+/// The text that the unauthenticated monitoring port shows instead of the reason for a failed readiness check. The real
+/// reason is free text, and may reveal a key or a user name.
 const REDACTED_REASON: &str = "the reason is at /ready of the node's HTTP address";
 
 /// Returns the router of the monitoring port.

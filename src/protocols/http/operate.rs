@@ -86,7 +86,8 @@ fn operator(OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms, en
     Operator { shard: shard.0, kind, steps, done, reason, outcome, end, age_ms }
 }
 
-/// Handles `GET /explain?shard=ID`: returns the reasons for the shard's current state.
+/// Handles `GET /explain?shard=ID`: returns Prophet's explanation of why the shard's replicas are placed where they
+/// are.
 pub(super) async fn explain(gateway: Viewer, uri: Uri) -> Result<Response, ApiError> {
     let explanation = gateway.explain(parse::shard_id(&uri)?).await?;
     Ok(json(StatusCode::OK, &Explained { explanation, error: String::new() }))

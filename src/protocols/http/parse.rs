@@ -35,8 +35,8 @@ pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Edit), Api
     Ok((key_field(&mut fields(body, &["key"])?, limits)?, Edit::Remove))
 }
 
-/// Parses a query that may contain only `ttl`, and that only if `takes_ttl`. Any other parameter is rejected, with
-/// `hint` in the error message.
+/// Parses the `ttl` query parameter of a write. Rejects every other parameter, and also `ttl` unless `takes_ttl` is
+/// set. `hint` is included in the error message.
 pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, ApiError> {
     let mut parsed = Ttl::Forever;
     for (name, value) in parameters(uri)? {

@@ -1,4 +1,5 @@
-//! `GET /recovery?lost=NAME&lost=NAME`: a dry run that shows what giving up the listed stores would do.
+//! `GET /recovery?lost=NAME&lost=NAME`: a dry run that shows what would happen to each shard if the listed stores were
+//! declared permanently lost.
 
 use axum::{
     http::{StatusCode, Uri},

@@ -1,5 +1,5 @@
-//! `/restored`: shows this node's state in a restore from volume snapshots, and accepts the administrator's decisions
-//! that the restore is waiting for.
+//! `/restored`: shows this node's state in a restore from volume snapshots. Also lets an administrator continue a
+//! waiting restore without missing stores, or despite data loss.
 
 use axum::{body::Body, http::StatusCode, response::Response};
 use matrixkv_base::wire::{RestoreLoss, StoreInfo, StoreState};

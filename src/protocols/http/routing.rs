@@ -80,8 +80,8 @@ pub(super) fn head_as_get(method: &Method) -> Method {
     if is_read(method) { Method::GET } else { method.clone() }
 }
 
-/// Calls a handler. For reads, also deals with what the handlers ignore: conditional headers, and an unexpected body or
-/// query. None of these routes has an `ETag`.
+/// Calls a route's handler. For `GET` and `HEAD`, also evaluates conditional headers, and rejects or warns about an
+/// unexpected body or query, since the handlers ignore these. No route that is served this way has an `ETag`.
 async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOnce(Request) -> F) -> Response {
     if !is_read(request.method()) {
         return handler(request).await;
@@ -90,8 +90,8 @@ async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOn
     let has_body = request.body().size_hint().lower() > EMPTY_BODY_BYTES_MAX;
     let has_query = request.uri().query().is_some_and(|query| !query.is_empty());
     let has_surplus = has_body || has_query && !PATHS_WITH_PARAMETERS.contains(&path);
-    // Reject the body, which probably holds the parameters. These routes would otherwise run with their defaults and
-    // return something other than what the client wanted.
+    // Reject a GET with a body, since the client has probably put its parameters there. The route would otherwise run
+    // with its default parameters, and return something other than what the client wanted.
     if has_body && matches!(path, "/scan" | "/watch" | "/export" | "/status" | "/recovery") {
         return error_response(&ApiError::bad_request(
             "",

@@ -20,14 +20,15 @@ const RECORDS_MAX: usize = 8000;
 #[serde(rename_all = "kebab-case")]
 pub(super) struct SamplesEvent {
     now: i64,
-    /// Whether this is the stream's first event, so that the page must discard samples from an earlier stream.
+    /// Whether this is the first event of the stream, in which case the web console discards the samples that it
+    /// received on an earlier stream.
     is_first: bool,
     /// Upper bounds of the latency buckets in a sample's `requests`, in milliseconds. The last bucket is unbounded.
     limits: Vec<f64>,
     runs: Vec<IncarnationSamples>,
 }
 
-/// The new load samples from one incarnation of a node.
+/// The new load samples from one incarnation of a node (one run of its process, from start to exit).
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
 struct IncarnationSamples {
@@ -54,13 +55,14 @@ impl SamplesEvent {
     pub fn collect_after(telemetry: &Telemetry, now: Instant, cursor: &mut TelemetryCursor) -> SamplesEvent {
         let is_first = cursor.is_empty();
         let epoch = telemetry.epoch_ms();
-        // Drop incarnations that the telemetry no longer has. A console may stay open for months, and the cursor would
-        // grow with every node restart.
+        // Remove from the cursor the node incarnations (process runs) for which no telemetry is kept any longer. A
+        // console may stay open for months, and its cursor would otherwise grow with every node restart.
         let known = telemetry.cursor();
         cursor.retain(|run, _| known.contains_key(run));
         let mut runs = Vec::new();
         for (info, records) in telemetry.records_after(cursor, RECORDS_MAX) {
-            // The page identifies nodes by store id, so hold these samples back until the node has registered.
+            // The web console identifies nodes by store id, so skip a node's samples until it has registered and has an
+            // id.
             if info.store.is_none() {
                 continue;
             }

@@ -33,8 +33,8 @@ const SCAN_BYTES_MAX: Threshold<usize> = threshold!("scan-page-bytes", 1 << 20);
 /// Default and maximum number of keys that one request counts. The limit lets a count finish within a client's timeout.
 const COUNT_KEYS_MAX: usize = 1_000_000;
 
-/// Returns the start key of the next page as text. If `next` is not UTF-8, falls back to the smallest key after `last`,
-/// which resumes the scan at the same row.
+/// Returns the start key of the next page as text. If `next` is not UTF-8, falls back to `last` (the last key of this
+/// page) followed by a zero byte, which resumes the scan at the same row.
 fn next_key_as_text(next: Vec<u8>, last: Option<&[u8]>) -> Option<String> {
     let after_last = || String::from_utf8([last?, &[0]].concat()).ok();
     String::from_utf8(next).ok().or_else(after_last)
@@ -65,8 +65,8 @@ fn encode_page(
         json.base64_field_if_binary(r#","key-base64""#, key)?;
         json.push_raw("}");
     }
-    // The fallback in `next_key_as_text` works only for ascending scans. In a descending page, the keys after the last
-    // one have already been returned.
+    // Pass the page's last key only for an ascending scan. `next_key_as_text` may resume from the successor of that
+    // key, and a descending scan has already returned the keys from there on.
     let last = rows.last().filter(|_| order == Order::Ascending).map(|(key, _)| &key[..]);
     json.push_remaining_fields(START, &continuation_fields(next, last, cut));
     Ok(json.finish()?)
@@ -182,7 +182,8 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
             "start-base64" => {
                 let start = base64(&name, &value)?;
                 // Parameters are visited in alphabetical order, so `start` was parsed before `start-base64`. A client
-                // may send both forms of the previous page's `next`, and they can differ, see `next_key_as_text`.
+                // may send both, copied from `next` and `next-base64` of the previous page. They then differ if the key
+                // is not UTF-8, because `next` is the successor of that page's last key (see `next_key_as_text`).
                 let is_next = range.start.ends_with(&[0]) && range.start < start;
                 if !(range.start.is_empty() || start.is_empty() || range.start == start || is_next) {
                     return Err(ApiError::bad_request("", "start and start-base64 name different keys"));
@@ -241,8 +242,8 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
         if !range.end.is_empty() && *range.end <= *prefix {
             return Err(ApiError::bad_request("", "end: comes before all keys with the prefix"));
         }
-        // Together with a prefix, `start` (or `end` in a reverse scan) is the previous page's `next`, so scan the
-        // intersection.
+        // A client that pages through a prefix passes the previous page's `next` as `start` (or as `end` in a reverse
+        // scan), so scan the intersection of that range and the prefix.
         let rest = range.intersection(&KeyRange::of_prefix(&prefix));
         range = rest.ok_or_else(|| ApiError::bad_request("", "start: comes after all keys with the prefix"))?;
     }

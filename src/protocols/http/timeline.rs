@@ -7,8 +7,8 @@ use matrixkv_node::{gateway::Viewer, metrics::telemetry::NodeEvent};
 
 use super::responses::json;
 
-/// Time window in which identical reports about a node count as one event, in milliseconds. A node's peers all detect
-/// that it is unreachable within this time of each other.
+/// Time window in which identical reports from different nodes are merged into one timeline event, in milliseconds.
+/// When a node becomes unreachable, all its peers report it within this time.
 const EVENT_MERGE_WINDOW_MS: u64 = 15_000;
 
 pub(super) async fn show(gateway: Viewer) -> Response {

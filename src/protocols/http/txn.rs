@@ -30,8 +30,8 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     let program = program(&std::mem::take(&mut body.bytes), &gateway.limits)?;
     let Program { conditions, then, otherwise } = &program;
     let entries = conditions.len() + then.len() + otherwise.len();
-    // Cap the charge at what is left of the memory pool's size, so that any request succeeds when the pool is otherwise
-    // unused.
+    // Cap the charge at the size of the memory pool minus the body, which is already charged. Any transaction can then
+    // run when the pool is otherwise unused.
     let counted = spare.min(entries * ENTRY_OVERHEAD_BYTES);
     let _entries = gateway.budget.requests.try_reserve(counted).map_err(|full| ApiError::for_key("", full))?;
     let _in_flight = gateway.admit("txn").map_err(|full| ApiError::for_key("", full))?;

@@ -1,4 +1,5 @@
-//! `GET /upgrade` shows the versions of all nodes. `POST /upgrade` finalizes an upgrade that is on hold.
+//! `GET /upgrade` shows the versions of all nodes. `POST /upgrade` finalizes a rolling upgrade that `hold-upgrade` has
+//! kept reversible.
 
 use axum::{body::Body, http::StatusCode, response::Response};
 use matrixkv_base::wire::{StoreInfo, StoreState};
@@ -24,8 +25,8 @@ pub(super) async fn finish(gateway: Admin, body: Body) -> Response {
         let UpgradeCommand::Finish {} = read_json_object(&gateway, body).await?;
         let status = gateway.cluster_status().await;
         let mut upgrade = versions(&gateway, &status)?;
-        // Check the nodes' builds before telling them to stop holding the upgrade open. If a node still ran an older
-        // build, upgrading it later would finalize the upgrade without anyone confirming it.
+        // Check that all nodes run the newest build before requesting finalization. Otherwise the request would stay
+        // pending, and upgrading the last node later would make the upgrade irreversible without anyone confirming it.
         require_newest_builds(&status.stores, upgrade.newest_version)?;
         if upgrade.cluster_version < upgrade.newest_version {
             gateway.finish_upgrade();

@@ -1,5 +1,5 @@
-//! Executes a single-key write with its conditions, TTL and retry id. Shared by `/kv/KEY`, `/set`, `/delete` and
-//! `/import`.
+//! Executes a single-key write with its conditions, TTL, and idempotency key or client session. Shared by `/kv/KEY`,
+//! `/set`, `/delete` and `/import`.
 
 use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, header},
@@ -24,8 +24,9 @@ use super::{
     responses::{condition_failed_message, error_response, format_etag, key_response},
 };
 
-/// Maximum attempts for a write whose condition lists several ETags. Two suffice, unless the list contains versions
-/// that the key has not reached yet.
+/// Maximum number of attempts for a write whose condition lists several ETags. A shard compares only one version per
+/// attempt, and reports the current version if that fails. Two attempts therefore suffice, unless the list
+/// contains versions that the key has not reached yet.
 const ATTEMPTS_MAX: u8 = 8;
 
 /// The options of a single-key write, parsed from the request's headers and query.
@@ -100,8 +101,9 @@ impl WriteOptions {
         ))
     }
 
-    /// Builds the write for one attempt. Each attempt gets its own id, under which the shard stores its result, so a
-    /// retried request replays the same sequence of attempts.
+    /// Builds the shard write for one attempt of a conditional request. Each attempt gets its own write id, under which
+    /// the shard stores the result for deduplication. If the client retries the request, each attempt therefore gets
+    /// the same result as before.
     fn build_attempt(&self, key: &Bytes, edit: &Edit, when: When, tries: u8) -> wire::Write {
         let plain = wire::Write::plain(key.clone(), edit.clone());
         let write = wire::Write { when, ttl: self.ttl, detail: WriteDetail::Version, ..plain };

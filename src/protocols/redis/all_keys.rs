@@ -1,4 +1,5 @@
-//! Commands on the whole keyspace. `KEYS` is atomic. The others read page by page, and are not.
+//! Redis commands that cover all keys, such as `KEYS`, `SCAN` and `DBSIZE`. `KEYS` is atomic. The other commands
+//! proceed page by page or shard by shard, and are not atomic.
 
 use std::sync::Mutex;
 

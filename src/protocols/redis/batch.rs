@@ -38,16 +38,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The execution context shared by the commands that arrived together on a connection.
 pub(super) struct CommandBatch {
     pub gateway: Gateway,
-    /// The number of lanes (independent command sequences of the pipeline) that are running concurrently. They share
-    /// the [`UNCHARGED_BYTES`] allowance.
+    /// The number of lanes (independent command sequences of the pipeline) that are running concurrently. The lanes
+    /// share the [`UNCHARGED_BYTES`] that a connection may hold without reserving memory.
     pub running_lanes: usize,
     /// The connection's adaptive pipeline limits, which are carried over to its next batch.
     pub pipeline_limits: PipelineLimits,
     /// When an earlier write in the pipeline failed with `UNKNOWN` or `NOTDONE`. Later writes are rejected, since they
     /// may depend on it.
     pub write_failed_at: Option<Instant>,
-    /// Whether no memory could be reserved for these requests. They are small enough to run anyway, but must not be
-    /// retained, as by `MULTI` or `WATCH`.
+    /// Whether the node could not reserve memory for this batch's requests. They are small enough to run anyway, but
+    /// `MULTI` and `WATCH` must not keep them in memory afterwards.
     pub lacks_reservation: bool,
     /// Whether the port is closing, so that commands on keys are rejected.
     pub is_port_closing: bool,
@@ -119,8 +119,8 @@ impl CommandBatch {
         }
     }
 
-    /// Renews the deadline for the next commands. After a timeout the deadline is not renewed and the remaining
-    /// commands are not started, since the client may be gone.
+    /// Gives the next commands of the pipeline a fresh timeout. Does nothing once a command has timed out: the client
+    /// may be gone by then, so the remaining commands are not started.
     pub fn renew_deadline(&mut self) {
         if !*self.has_timed_out.get_mut() {
             self.deadline = self.gateway.env.now() + COMMAND_TIMEOUT;
@@ -219,7 +219,7 @@ impl CommandBatch {
         }
     }
 
-    /// Runs a step that writes no values, with a timeout that leaves time for the commit that follows.
+    /// Runs the read or lock phase of a transaction, with a timeout that leaves time for the commit that follows.
     pub async fn with_precommit_deadline<T>(
         &self,
         work: impl Future<Output = Result<T, CommandError>>,
@@ -247,7 +247,8 @@ impl CommandBatch {
         self.gateway.admit(if is_read { "get" } else { "set" }).map_err(Error::from)
     }
 
-    /// Returns whether a reply of `bytes` bytes exceeds the free allowance, and so needs a memory reservation.
+    /// Returns whether a reply of `bytes` bytes needs a memory reservation, because it exceeds its share of the
+    /// [`UNCHARGED_BYTES`] that a connection may hold without one.
     pub fn needs_reservation(&self, bytes: usize) -> bool {
         bytes * self.running_lanes > UNCHARGED_BYTES
     }
@@ -256,8 +257,9 @@ impl CommandBatch {
     pub fn try_reserve_reply(&self, memory: &mut Reservation, bytes: usize) -> Result<(), CommandError> {
         let counted = if self.needs_reservation(bytes) { bytes } else { 0 };
         let more = counted.saturating_sub(memory.size());
-        // Leave half of the pool free while pipeline lanes run concurrently. Replies are sent in order, so this one may
-        // hold its memory until an earlier command in another lane has got memory for its own reply.
+        // Leave half of the memory pool free while several lanes (independent command sequences) of a pipeline run
+        // concurrently. Replies are sent in order, so this reply keeps its memory until all earlier commands have
+        // replied. If it took the last memory, an earlier command in another lane could never get any.
         if self.running_lanes > 1 && more > 0 && !self.gateway.budget.responses.leaves_half_free(more) {
             return Err(CommandError::NeedsMemory(bytes));
         }

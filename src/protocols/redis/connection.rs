@@ -111,7 +111,8 @@ struct PendingRequests {
     requests: Vec<Request>,
     /// The memory in bytes used by `requests`, and by the commands and watched keys waiting for `EXEC`.
     bytes: usize,
-    /// The reservation that covers `bytes` and the reader's partial request, apart from the free allowance.
+    /// The memory reservation for `bytes` and the parser's partial request, minus the [`UNCHARGED_BYTES`] that a
+    /// connection may hold without one.
     memory: Reservation,
 }
 
@@ -227,7 +228,7 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
         session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
         socket.flush().await?;
         taken?;
-        // Further input means that the client did not wait for the reply, so it is pipelining.
+        // If more input has already arrived, the client sent it without waiting for the replies, so it is pipelining.
         is_pipeline = socket.has_input() || arrived.reader.has_partial_request();
     }
     Ok(())
@@ -244,8 +245,8 @@ async fn execute_batch(
     let mut pipeline = Pipeline::default();
     for request in requests {
         if matches!(request, Request::Skipped(_, SkipReason::NoMemory)) {
-            // The skipped request may have been a write. Run the earlier commands first, so that its failure rejects
-            // only later writes.
+            // The skipped request may have been a write, so record a failed write, which makes the pipeline's later
+            // writes fail too. Run the commands queued before it first, since they must not be affected.
             std::mem::take(&mut pipeline).run(batch, session.protocol(), socket).await?;
             batch.record_failed_write(&Error::from(PoolExhausted));
         }

@@ -15,8 +15,8 @@ use matrixkv_node::gateway::Gateway;
 
 /// The maximum number of cursors in the table. A new cursor evicts a stale one if possible, and otherwise the oldest.
 const CURSORS_MAX: usize = 16_384;
-/// The number of later cursors that a connection must receive before one of its cursors is stale. Stale cursors are
-/// evicted first, so a long scan evicts its own old cursors rather than those of other connections.
+/// A `SCAN` cursor counts as stale once this many newer cursors have been issued to the same connection. Stale cursors
+/// are evicted first, so a long scan evicts its own old cursors rather than those of other connections.
 const RECENT_MAX: usize = 8;
 /// The maximum total size in bytes of the keys in the cursor table.
 const BYTES_MAX: usize = 4 << 20;
@@ -26,11 +26,11 @@ const RESTARTS_MAX: u64 = 3;
 
 const SERIAL_MODULUS: u64 = 1 << 38;
 const ISSUER_MODULUS: u64 = 1 << 12;
-/// The lowest cursor number. All cursors are below twice this value, 2^53, so clients that use floating-point numbers
-/// represent them exactly.
+/// The lowest valid `SCAN` cursor number. All cursors lie between 2^52 and 2^53, so clients that parse them as
+/// floating-point numbers represent them exactly.
 const CURSOR_NUMBER_MIN: u64 = 1 << 52;
 
-/// The fields packed into a cursor number.
+/// The fields packed into the number that `SCAN` returns as its cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct CursorParts {
     restarts: u64,
@@ -68,7 +68,7 @@ pub(super) struct ScanPosition {
     pub restarts: u64,
 }
 
-/// Maps the serial of each issued cursor to the key at which its scan resumes.
+/// Maps the serial number of each `SCAN` cursor that this node has issued to the key at which its scan resumes.
 #[derive(Default)]
 struct CursorTable {
     by_serial: BTreeMap<u64, Bytes>,
@@ -76,13 +76,13 @@ struct CursorTable {
     bytes: usize,
 }
 
-/// The serials of the cursors most recently issued to one connection, oldest first.
+/// The serial numbers of the `SCAN` cursors most recently issued to one connection, oldest first.
 #[derive(Default)]
 pub(super) struct RecentCursors(Mutex<VecDeque<u64>>);
 
 impl CursorTable {
-    /// Stores `key`, evicting other cursors if necessary, and returns its serial. An empty table starts at the serial
-    /// `first`.
+    /// Stores the resume `key` of a new cursor, evicting other cursors if necessary, and returns the cursor's serial
+    /// number. If the table is empty, numbering starts at `first`.
     fn add(&mut self, key: Bytes, first: u64, recent: &RecentCursors) -> u64 {
         let serial = self.by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % SERIAL_MODULUS;
         if serial == 0 {
@@ -105,7 +105,7 @@ impl CursorTable {
     }
 }
 
-/// The cursors that this node has issued.
+/// The `SCAN` cursors that this node has issued.
 #[derive(Default)]
 pub(crate) struct ScanCursors(Mutex<CursorTable>);
 
@@ -122,8 +122,8 @@ impl ScanCursors {
         CursorParts { restarts, issuer: gateway.store().0 % ISSUER_MODULUS, serial }.number()
     }
 
-    /// Returns the resume key of a cursor that this node has issued as `store`. The cursor stays valid, since the reply
-    /// may be lost and the request retried.
+    /// Returns the key at which the `SCAN` cursor `number` resumes, if this node issued it. `store` is this node's
+    /// store id. The cursor stays valid, since the reply may be lost and the request retried.
     pub fn lookup_local(&self, store: StoreId, number: u64) -> Option<Bytes> {
         let cursor = CursorParts::parse(number).filter(|cursor| cursor.may_be_from(store))?;
         lock(&self.0).by_serial.get(&cursor.serial).cloned()

@@ -7,7 +7,7 @@ use matrixkv_node::{error::Error, gateway::Gateway, metrics::RedisEvent};
 
 use super::{name::CommandName, parse::Command};
 
-/// The database selection that results from a connection's `SELECT` commands.
+/// Tracks whether a Redis client has tried to `SELECT` a database other than 0, the only one that exists.
 #[derive(Default)]
 pub(super) struct DatabaseSelection {
     /// Whether the client may believe that it is using a database other than 0.

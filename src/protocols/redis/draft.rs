@@ -16,8 +16,9 @@ use super::{
     slot::{CommandClock, WorkingKey},
 };
 
-/// The limit on the zero padding that one transaction may generate, as a multiple of the maximum value size. Without
-/// it, a transaction could delete and pad a value over and over.
+/// The limit on the zero padding that the `SETRANGE` commands of one transaction may generate, as a multiple of the
+/// maximum value size. Without it, a short transaction could generate huge values over and over, deleting each in
+/// between.
 const PADDING_VALUES_MAX: usize = 4;
 
 /// How the per-key replies of a command are combined into one reply.
@@ -133,7 +134,8 @@ pub(super) struct TxnDraft {
 }
 
 impl TxnDraft {
-    /// Creates a working copy from `seen`, which must contain every key of the commands that the store can hold.
+    /// Creates a working copy from the `observed` state of the keys. It must contain every key that the commands use,
+    /// except for keys of an invalid length.
     pub fn new(seen: &BTreeMap<Bytes, ObservedKey>, clock: CommandClock, limits: &Limits) -> TxnDraft {
         let slots = seen.iter().map(|(key, seen)| (key.clone(), WorkingKey::new(seen))).collect();
         TxnDraft { slots, clock, limits: limits.clone(), grown_bytes: 0, written_bytes: 0 }

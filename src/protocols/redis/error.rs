@@ -4,8 +4,8 @@ use matrixkv_node::error::{Cause, Error, Outcome};
 
 use super::resp::Reply;
 
-/// Returns the error reply for a failed command. `is_alone` is whether the client waits for this reply before it sends
-/// anything else.
+/// Returns the error reply for a failed command. `is_unpipelined` is whether the client waits for this reply before it
+/// sends anything else.
 pub(super) fn reply(error: &Error, is_alone: bool) -> Reply {
     if error.outcome() == Outcome::Unknown {
         return Reply::Error(format!("UNKNOWN the command may have happened: {error}"));

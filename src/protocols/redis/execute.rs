@@ -25,8 +25,8 @@ impl CommandBatch {
         };
         let mut memory = Reservation::default();
         let reply = self.run_single_key_command(key, command, &mut memory).await?;
-        // Resize the reservation to the actual reply. A write has already taken effect, with memory reserved
-        // beforehand, so it must not fail here.
+        // Resize the memory reservation to the actual size of the reply. Only a read may fail for lack of memory here:
+        // a write has already taken effect, and its memory was reserved beforehand.
         self.try_reserve_reply(&mut memory, reply.bytes())
             .or_else(|halt| if command.is_read() { Err(halt) } else { Ok(()) })?;
         Ok(ReservedReply { reply: combine.merge(vec![reply]), memory })
@@ -74,8 +74,9 @@ impl CommandBatch {
         let found = plain_read(&self.gateway, &write.key).await?.found;
         let (version, old) = found.map(|found| (found.version, found.value)).unzip();
         let reply = Reply::text_or_nil(old);
-        // Take memory only if no other part of the pipeline is running concurrently. Earlier commands might need it,
-        // and this reply cannot be sent, and freed, before theirs.
+        // Reserve memory only if no other commands of the pipeline are running concurrently. Replies are sent in order,
+        // so this one would keep its memory until the earlier commands have replied, and they may need that memory to
+        // do so.
         let may_take = self.running_lanes == 1;
         if !may_take && self.needs_reservation(reply.bytes()) {
             return Err(CommandError::NeedsMemory(reply.bytes()));

@@ -21,7 +21,7 @@ pub(super) struct GlobPattern {
     /// For each byte value, the bitmap of the states whose next element matches that byte. Each bitmap has the length
     /// of `star_mask`.
     byte_masks: Vec<u64>,
-    /// The bitmap of the states followed by `*`, which stay active on any byte.
+    /// The bitmap of the automaton states at which the pattern has a `*`. These states stay active on any input byte.
     star_mask: Vec<u64>,
 }
 

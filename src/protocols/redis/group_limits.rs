@@ -11,22 +11,24 @@ use matrixkv_base::{
 
 /// The maximum number of keys in a group of pipelined commands.
 const GROUP_KEYS_MAX: Threshold<usize> = threshold!("pipeline-stretch-keys", KEYS_MAX);
-/// The maximum number of keys in the command group that follows a failed one. Halving alone would needlessly lock
-/// hundreds of keys several times in a row.
+/// The maximum number of keys in the next group of pipelined commands after a group has failed. Merely halving the
+/// group would lock hundreds of keys in vain several times in a row.
 const KEYS_AFTER_FAILURE_MAX: usize = 16;
-/// How long a command may be retried together with others. After that it runs alone, with most of its timeout still
-/// left.
+/// How long a pipelined command may be retried as part of a group of commands. After that it runs alone, with most of
+/// its timeout still left.
 const GROUP_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
-/// The duration of a multi-shard command group at which its size limit is halved, so that the next one does not time
-/// out.
+/// If a group of pipelined commands on several shards takes this long, the limit on its size is halved, so that the
+/// next group does not time out.
 const SLOW_COMMIT: Duration = Duration::from_millis(1250);
-/// After a success, the key limit within one shard grows by one part in this many. Growth is fast, since a failure
-/// there wastes only one request.
+/// After a success, the maximum number of keys in a single-shard group of pipelined commands grows by itself divided by
+/// this number. Growth is fast, since a failed single-shard group wastes only one request.
 const ONE_SHARD_GROWTH_DIVISOR: usize = 4;
-/// After a success, the key limit across shards grows by one part in this many. Growth is slow, since a failure also
-/// wastes locks. At this rate, about one attempt in twelve conflicts under contention.
+/// After a success, the maximum number of keys in a multi-shard group of pipelined commands grows by itself divided by
+/// this number. Growth is slow, since a failed multi-shard group has also taken locks in vain. At this rate, about one
+/// attempt in twelve conflicts under contention.
 const MULTI_SHARD_GROWTH_DIVISOR: usize = 16;
-/// The fixed-point scale of a key limit. Counting fractions of a key lets a low limit grow slowly.
+/// The fixed-point scale of the limit on keys per group of pipelined commands. Counting fractions of a key lets a low
+/// limit grow slowly.
 const LIMIT_SCALE: usize = 64;
 
 /// The setting `redis.pipeline-order`, which specifies which commands of a connection keep their order.
@@ -55,7 +57,8 @@ pub(super) struct CommandGroup {
     pub has_repeated_writes: bool,
 }
 
-/// A connection's pipeline order, and its adaptive limits on the number of keys in a command group.
+/// A connection's `redis.pipeline-order`, and its adaptive limits on the number of keys in a group of pipelined
+/// commands that runs atomically.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PipelineLimits {
     pub order: PipelineOrder,
@@ -63,7 +66,7 @@ pub(super) struct PipelineLimits {
     across_shards: KeyLimit,
 }
 
-/// The maximum number of keys in a command group, multiplied by [`LIMIT_SCALE`].
+/// The maximum number of keys in a group of pipelined commands, as a fixed-point number scaled by [`LIMIT_SCALE`].
 #[derive(Clone, Copy, Debug)]
 struct KeyLimit(usize);
 
@@ -83,15 +86,15 @@ impl PipelineLimits {
         PipelineLimits { order, within_shard: longest, across_shards: longest }
     }
 
-    /// Returns the maximum number of keys in the next command group.
+    /// Returns the maximum number of keys in the next group of pipelined commands.
     pub fn keys_max(&self, is_one_shard: bool) -> usize {
         let limit = if is_one_shard { self.within_shard } else { self.across_shards };
         limit.0 / LIMIT_SCALE
     }
 
-    /// Adjusts the limits after a round of concurrent command groups, each given with the number of its commands that
-    /// completed. `waited` is how long the first command has been waiting. A group that completed no command makes the
-    /// next one smaller, so retries terminate.
+    /// Adjusts the size limits after a round of attempts. Each attempt is a group of pipelined commands, given with the
+    /// number of its commands that completed. `waited` is how long the first command has been waiting. If a group
+    /// completed no command, the next group is smaller, so that retries terminate.
     pub fn adapt(&mut self, tries: impl Iterator<Item = (CommandGroup, usize)>, waited: Duration) {
         self.within_shard.grow(ONE_SHARD_GROWTH_DIVISOR);
         self.across_shards.grow(MULTI_SHARD_GROWTH_DIVISOR);
@@ -113,7 +116,7 @@ impl PipelineLimits {
 mod tests {
     use super::*;
 
-    /// Simulates a multi-shard command group of the maximum size, and returns the new limit.
+    /// Simulates one attempt of a multi-shard group of commands of the maximum size, and returns the new size limit.
     fn limit_after(pace: &mut PipelineLimits, succeeds: bool, waited: Duration) -> usize {
         let keys = pace.keys_max(false);
         let group = CommandGroup { commands: keys, keys, is_one_shard: false, has_repeated_writes: false };

@@ -307,8 +307,9 @@ impl CommandArgs<'_> {
     }
 }
 
-/// Parses a TTL option into `timing`: either a unit followed by its value, or the keyword given as `plain`. A command
-/// may repeat the same TTL option, but not combine different ones.
+/// Parses a TTL option of `SET` or `GETEX` into `ttl_option`. `word` must be a unit such as `EX`, whose value is taken
+/// from `rest`, or the keyword `flag` (`KEEPTTL` or `PERSIST`). A command may repeat the same TTL option, but not
+/// combine different ones.
 fn parse_ttl_option<'a>(
     timing: &mut Option<(String, Option<&'a Bytes>)>,
     word: &str,

@@ -38,8 +38,8 @@ pub(super) struct SentinelAddresses {
 }
 
 impl SentinelAddresses {
-    /// Determines the addresses to report. If the port is `bound` to all interfaces, the host is taken from
-    /// `for_nodes`, the address that other nodes use.
+    /// Determines the addresses to report to Sentinel clients. If the port is `bound` to all interfaces, the host is
+    /// taken from `peer_address`, the address at which other nodes reach this one.
     pub fn new(bound: &str, for_nodes: &str, advertised: Option<&str>) -> SentinelAddresses {
         let mut direct = Address::parse(bound);
         if direct.host.is_empty() || direct.host.parse::<IpAddr>().is_ok_and(|host| host.is_unspecified()) {

@@ -178,10 +178,12 @@ impl Session {
     pub fn record_failure(&mut self, name: CommandName, failure: &Error) {
         match name {
             CommandName::Watch => self.watch.fail(),
-            // Close the connection after a failed `MULTI`. The node may be ready a moment later, and would then run the
-            // transaction's already pipelined commands individually.
+            // Close the connection if `MULTI` fails with a transient error, for example while the node is starting. The
+            // commands that the client has pipelined after it might otherwise succeed one by one, outside any
+            // transaction.
             CommandName::Multi if failure.is_transient() => self.should_close = true,
-            // The client considers the transaction finished, so its commands must not run as part of the next one.
+            // Clear the queue even though `EXEC` or `DISCARD` has failed. The client considers the transaction
+            // finished, so its commands must not run as part of the next one.
             CommandName::Exec | CommandName::Discard if self.is_queueing() => {
                 (self.queue, self.watch) = (None, WatchedKeys::default())
             }
@@ -320,8 +322,8 @@ impl Session {
     fn enqueue(&mut self, command: Command, batch: &CommandBatch) -> Reply {
         let error = match &command {
             Command::Other(CommandName::Unknown, request) => Reply::Error(unknown_command_error(request)),
-            // Reject these commands: a transaction cannot lock the whole keyspace, and must run with the permissions of
-            // a single user.
+            // Reject commands on all keys, and `AUTH` and `HELLO`, inside `MULTI`. A transaction cannot lock the whole
+            // keyspace, and must run with the permissions of a single user.
             Command::Other(name, _)
                 if name.is_on_all_keys() || matches!(name, CommandName::Auth | CommandName::Hello) =>
             {
@@ -347,8 +349,8 @@ impl Session {
             return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
         };
         let Some(watched) = watched else {
-            // Report a permission error first. A nil reply would make the client retry commands that the user is not
-            // allowed to run.
+            // An earlier `WATCH` has failed, so `EXEC` aborts. Report a missing permission as an error rather than with
+            // the usual nil reply, which would make the client retry commands that the user is not allowed to run.
             for command in &commands {
                 if let Command::OnKeys(_, command) = command {
                     command.uses().try_for_each(|(key, key_use)| {
@@ -452,7 +454,8 @@ impl Session {
                 Reply::status("RESET")
             }
             (CommandName::Client, [subcommand, rest @ ..]) => self.client_command(&to_keyword(subcommand), rest),
-            // Both are no-ops: every node serves reads and writes, and every read is linearizable.
+            // `READONLY` and `READWRITE` are no-ops: every node serves reads and writes, and every read is
+            // linearizable.
             (CommandName::ReadOnly | CommandName::ReadWrite, _) => Reply::OK,
             (CommandName::Role, _) => sentinel::role(),
             (CommandName::Command, _) => server::command_reply(args),

@@ -226,7 +226,7 @@ impl SingleKeyCommand {
         }
     }
 
-    /// Applies the command to `slot`, and returns the reply.
+    /// Applies the command to the working copy of its key, and returns the reply.
     pub fn apply(&self, slot: &mut WorkingKey, clock: CommandClock, value_bytes_max: usize) -> Reply {
         let is_there = slot.exists();
         match self {

@@ -38,8 +38,8 @@ impl Expiry {
     }
 
     /// Returns the edit and TTL with which the store applies `edit` with this expiry. An expiry in the past becomes a
-    /// delete. Returns `None` if `edit` also writes a value: a single edit cannot create and delete a key, which
-    /// `WATCH` must notice.
+    /// delete. If `edit` also writes a value in that case, returns `None`: `WATCH` must notice that the key was created
+    /// and deleted, and a single edit cannot express that.
     pub fn with_edit(self, edit: Edit, clock: CommandClock) -> Option<(Edit, Ttl)> {
         match self.ttl(clock) {
             Some(ttl) => Some((edit, ttl)),

@@ -60,8 +60,8 @@ impl Socket {
         !self.input.is_empty() || !self.read_ahead_chunks.is_empty()
     }
 
-    /// Tells the port that the connection is waiting for input, for its stall detection. A request is partly received
-    /// if some of its arguments `are_missing`, or if an incomplete line is buffered.
+    /// Tells the port that the connection is waiting for input, so that the port can detect a client that stalls in the
+    /// middle of a request. A request is incomplete if `has_missing_args` is set, or if a partial line is buffered.
     pub fn await_request(&self, are_missing: bool) {
         self.connection.stream.progress().await_request(are_missing || self.has_input());
     }

@@ -88,7 +88,8 @@ impl Transaction {
         keys
     }
 
-    /// Returns whether a plain read provides everything that the transaction needs to know about a key.
+    /// Returns whether an ordinary single-key read, which returns only the value, version and remaining TTL, tells the
+    /// transaction all that it needs to know about a key.
     fn can_use_plain_read(&self) -> bool {
         let needs_unix_end = self.commands().flat_map(KeyCommand::parts).any(|(_, part)| part.needs_absolute_expiry());
         self.watched.is_empty() && self.script_calls().next().is_none() && !needs_unix_end
@@ -148,8 +149,8 @@ impl CommandBatch {
     ) -> Result<Option<Vec<Reply>>, CommandError> {
         if let Some(program) = self.compile_program(transaction) {
             match self.run_program(transaction, program, memory).await {
-                // Fall back to local evaluation: a failing step aborts the whole program, whereas in Redis the other
-                // commands still take effect.
+                // The shards have rejected the transaction, so evaluate it on this node instead. On a shard, one
+                // invalid step aborts all the others, whereas in Redis the other commands still take effect.
                 Err(CommandError::Failed(error)) if error.is(Cause::Invalid) => {}
                 result => return result,
             }
@@ -206,7 +207,8 @@ impl CommandBatch {
         Err(Error::new(Cause::Contended, "other clients write to this key all the time").into())
     }
 
-    /// Compiles all commands into one program for the shards to evaluate, if possible.
+    /// Compiles all commands into one `Program` (a conditional transaction that the shards evaluate themselves).
+    /// Returns `None` if any command or watched key cannot be expressed that way.
     fn compile_program(&self, transaction: &Transaction) -> Option<Program> {
         let clock = self.clock();
         let mut program = Program::default();
@@ -253,11 +255,11 @@ impl CommandBatch {
         keys: &BTreeMap<Bytes, KeyUse>,
     ) -> Result<ObservedKeys, CommandError> {
         let Some((key, _)) = keys.first_key_value() else { return Ok(ObservedKeys::new()) };
-        // Prefer a plain read, which a follower can serve.
+        // Prefer an ordinary single-key read, which a follower can serve.
         if keys.len() == 1 && transaction.can_use_plain_read() {
             let seen = self.with_deadline(true, plain_read(&self.gateway, key)).await?;
-            // Read a very long TTL again with its absolute expiry, which may lie beyond the longest TTL that the store
-            // supports.
+            // If the TTL is very long, fall through to a read that also returns the absolute expiry time. The store
+            // caps the remaining TTL that it reports, so the real expiry may be later.
             let is_far = seen.found.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
             if !is_far {
                 return Ok(ObservedKeys::from([(key.clone(), seen)]));
@@ -270,8 +272,8 @@ impl CommandBatch {
             .map_err(|halt| self.retry_on_no_memory(halt))
     }
 
-    /// Converts a lack of memory for the values read into a retry, which waits for as much memory as a transaction may
-    /// read.
+    /// Converts an out-of-memory error from reading a transaction's keys into [`CommandError::NeedsMemory`]. The
+    /// command is then retried once there is enough memory for the largest read that a transaction may make.
     fn retry_on_no_memory(&self, halt: CommandError) -> CommandError {
         match halt {
             CommandError::Failed(failure) if failure.is(Cause::NoMemory) => {
@@ -281,8 +283,8 @@ impl CommandBatch {
         }
     }
 
-    /// Evaluates the commands on the keys in `seen`, without committing. The replies are charged to `memory` now, since
-    /// a write could not be undone if memory ran out later.
+    /// Evaluates the commands on the keys in `observed`, without committing. The replies are charged to `memory` now,
+    /// since a write could not be undone if memory ran out later.
     async fn evaluate(
         &self,
         transaction: &Transaction,
@@ -298,8 +300,8 @@ impl CommandBatch {
             None => run_jobs(&transaction.jobs, draft, replies_max, |_, _| unreachable!("there is no script"))?,
             Some(call) => {
                 let jobs = transaction.jobs.clone();
-                // Use the shards' time rather than this node's: node clocks differ, and scripts on the same key compare
-                // the times of their calls.
+                // Give scripts the time reported by the keys' shards rather than this node's clock. Scripts such as
+                // rate limiters compare timestamps across calls, and those calls may run on nodes whose clocks differ.
                 let unix_time = seen.values().filter_map(|seen| seen.unix_time).max();
                 planted!(ScriptTimeOfNode, let unix_time = None::<u64>);
                 let unix_time = unix_time.unwrap_or(draft.clock.unix_millis);
@@ -381,8 +383,8 @@ fn write_of(key: Bytes, change: Change) -> Write {
     Write { ttl, ..Write::plain(key, edit) }
 }
 
-/// Reads `key` with a plain read. The result has the key's version and remaining TTL, but no information about its
-/// shard, such as the revision.
+/// Reads `key` with an ordinary single-key read. The result has the key's version and remaining TTL, but no information
+/// about its shard, such as the revision.
 pub(super) async fn plain_read(gateway: &Gateway, key: &Bytes) -> Result<ObservedKey, Error> {
     let found = gateway.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
     Ok(ObservedKey { found, expires_at_ms: None, revision: 0, last_removal: 0, is_in_doubt: false, unix_time: None })

@@ -165,12 +165,12 @@ impl Route<'_> {
         self
     }
 
-    /// Adds an optional parameter. `place` is `query` or `header`.
+    /// Adds an optional parameter. `location` is `query` or `header`.
     pub fn optional(self, place: &str, name: &str, schema: Value, text: &str) -> Self {
         self.parameter(json!({ "in": place, "name": name, "schema": schema, "description": text }))
     }
 
-    /// Adds a required parameter. `place` is `query` or `path`.
+    /// Adds a required parameter. `location` is `query` or `path`.
     pub fn required(self, place: &str, name: &str, schema: Value, example: impl Into<Value>, text: &str) -> Self {
         let example = example.into();
         self.parameter(json!({

@@ -63,8 +63,9 @@ fn key() -> Value {
     json!({ "type": "string", "minLength": 1 })
 }
 
-/// Returns the schema of a boolean parameter. It declares no default, because generated clients would then send
-/// `false`, which conflicts with a `cut`, or with the token of a watch that lists keys.
+/// Returns the schema of a boolean parameter. It declares no default, because generated clients would then always send
+/// `false`. The server rejects `consistent=false` together with a snapshot id, and `list=false` together with the token
+/// of a watch that began with `list=true`.
 fn flag() -> Value {
     json!({ "type": "boolean" })
 }

@@ -14,7 +14,7 @@ const EVENT_BYTES_MAX: usize = 1 << 30;
 #[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Event {
-    /// A key was written or its TTL changed, or the initial list has found the key.
+    /// A key was written or its TTL changed, or the key already existed and is part of the watch's initial listing.
     Put {
         /// The key.
         key: Bytes,
@@ -24,7 +24,7 @@ pub enum Event {
         version: u64,
         /// The key's remaining TTL in milliseconds at the time of the event, if it has one.
         ttl_ms: Option<u64>,
-        /// Whether the event is part of the initial list, rather than a change.
+        /// Whether the event is part of the initial listing of existing keys, rather than a change.
         listed: bool,
     },
     /// A client has removed a key.
@@ -44,7 +44,7 @@ pub enum Event {
         /// The exclusive end of the range.
         end: Bytes,
     },
-    /// The initial list is complete.
+    /// The initial listing of existing keys is complete.
     Listed,
     /// A keep-alive without any change. The resume token may have advanced.
     Position,
@@ -99,7 +99,7 @@ pub struct Data<'a> {
     /// The key's remaining TTL in milliseconds at the time of the event, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// True if the event is part of the initial list.
+    /// True if the event is part of the initial listing of existing keys, rather than a change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listed: Option<bool>,
     /// The first key of `delete-range` and `read-again`.
@@ -162,7 +162,8 @@ impl Event {
         data
     }
 
-    /// Encodes the `event` and `data` lines. The caller must append an `id` or `step` line, and an empty line.
+    /// Encodes the `event` and `data` lines of a server-sent event. The caller must append the resume position (an `id`
+    /// line with a token, or a `step` line with a change to the previous token), and an empty line.
     pub fn lines(&self) -> Vec<u8> {
         let mut lines = Vec::with_capacity(128);
         for text in ["event: ", self.name(), "\ndata: "] {
@@ -223,7 +224,7 @@ pub struct Message {
     pub event: Event,
     /// The token that resumes the watch after this event: the `token` line if there is one, and otherwise `id`.
     pub id: Option<String>,
-    /// The difference from the previous token, which is sent instead of a long token.
+    /// The change to the previous resume token. It is sent instead of the new token if that would be too long.
     pub step: Option<String>,
 }
 

@@ -42,7 +42,7 @@ pub struct Watch {
     /// The end in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end_base64: Option<String>,
-    /// Whether to send the existing keys before any changes. A token remembers this choice.
+    /// Whether to send the existing keys before any changes. The choice is recorded in the watch's resume tokens.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub list: Option<bool>,
     /// The `id` of the last event that was received. The watch resumes after that event.

@@ -9,13 +9,15 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{Message, RangeMap};
 
-/// The format version, which is the first byte of every token and step.
+/// The format version, which is the first byte of every encoded resume token and token difference.
 const FORMAT: u8 = 1;
 
-/// The maximum number of spans in a token that is sent in full with each event.
+/// The maximum number of spans (key ranges with their own revision) in a resume token that is sent in full with each
+/// event.
 const SHORT_SPANS_MAX: Threshold<usize> = threshold!("short-token-spans", 16);
 
-/// The maximum total size, in bytes, of the inner span boundaries of a token that is sent in full with each event.
+/// The maximum total size in bytes of the keys that divide a resume token into spans (key ranges with their own
+/// revision), if the token is to be sent in full with each event.
 const SHORT_BYTES_MAX: Threshold<usize> = threshold!("short-token-bytes", 1024);
 
 /// The reason why a watch token cannot be decoded.
@@ -27,7 +29,7 @@ pub enum BadToken {
     /// The token has a newer format than this build supports.
     #[error("the token was made by a newer build")]
     NewerFormat,
-    /// The token has more than [`Token::SPANS_MAX`] spans.
+    /// The token has more than [`Token::SPANS_MAX`] spans (key ranges with their own revision).
     #[error("the token has more than {} spans", Token::SPANS_MAX)]
     TooLong,
 }
@@ -35,7 +37,8 @@ pub enum BadToken {
 /// A decoded watch token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// Identifies the cluster, and the incarnation of the node that issued the token. Clients treat it as opaque.
+    /// Identifies the cluster, and the incarnation (process run) of the node that issued the token. Clients treat it as
+    /// opaque.
     pub cluster: u64,
     /// The first watched key.
     pub start: Vec<u8>,
@@ -43,9 +46,10 @@ pub struct Token {
     pub end: Vec<u8>,
     /// Whether the watch began by listing the existing keys.
     pub has_initial_list: bool,
-    /// Whether the initial list is still in progress, so that the `listed` event is yet to come.
+    /// Whether the initial listing of existing keys is still in progress, so that the `listed` event is yet to come.
     pub is_listing: bool,
-    /// For each key, the revision up to which its changes have been delivered, or `None` if it has yet to be listed.
+    /// For each key, the revision up to which its changes have been delivered, or `None` if the initial listing has not
+    /// reached the key yet.
     pub spans: RangeMap<Option<u64>>,
 }
 
@@ -56,12 +60,14 @@ struct EncodedToken<'a> {
     lists: bool,
     is_listing: bool,
     start: &'a [u8],
-    /// The end key and revision of each span. Each span starts where the previous one ends.
+    /// The token's spans: consecutive key ranges, each given by its end key and the revision delivered so far. Each
+    /// span starts where the previous one ends.
     #[serde(borrow, deserialize_with = "bounded")]
     spans: Vec<(&'a [u8], Option<u64>)>,
 }
 
-/// The difference between two consecutive tokens: the start, end and new revision of each changed span.
+/// The difference between two consecutive resume tokens: the start, end and new revision of each key range that has
+/// advanced.
 #[derive(Serialize, Deserialize)]
 struct TokenStep {
     is_listing: bool,
@@ -69,7 +75,7 @@ struct TokenStep {
 }
 
 impl Token {
-    /// The maximum number of spans that [`Token::decode`] accepts.
+    /// The maximum number of spans (key ranges with their own revision) that [`Token::decode`] accepts.
     pub const SPANS_MAX: usize = 1 << 16;
 
     /// Decodes a token from the `id` of an event.
@@ -111,7 +117,8 @@ impl Token {
             && inner().map(|(start, ..)| start.len()).sum::<usize>() <= SHORT_BYTES_MAX.get()
     }
 
-    /// Encodes the `step` that produces this token from one that differs only within the `changed` ranges.
+    /// Encodes the difference between this token and the previous one, which differs only within the `changed` ranges.
+    /// The result is sent as an event's `step` line.
     pub fn step<'a>(&'a self, changed: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
         let spans = changed.flat_map(|(start, end)| self.spans.within(start, end));
         let spans = spans.map(|(start, end, revision)| (start.to_vec(), end.to_vec(), revision)).collect();
@@ -188,7 +195,8 @@ fn decode_owned<T: DeserializeOwned>(text: &str) -> Result<T, BadToken> {
     postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Corrupt)
 }
 
-/// Deserializes the spans of a token, and caps their count while doing so: a 2-byte span takes 32 bytes in memory.
+/// Deserializes the key ranges of a resume token, and caps their count while doing so: a range that is encoded in 2
+/// bytes takes 32 bytes in memory.
 fn bounded<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<T>, D::Error> {
     struct Spans<T>(Vec<T>);
 

@@ -1,5 +1,5 @@
-//! Parses the body of `POST /batch`, which has one part per line. A malformed line fails the whole batch. A part with
-//! an invalid field value, or over a size limit, fails on its own.
+//! Parses the body of `POST /batch`, which has one operation (a *part*) per line. A malformed line fails the whole
+//! batch. An operation with an invalid field value, or over a size limit, fails on its own.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -33,7 +33,8 @@ pub struct BatchParser<'a> {
 }
 
 impl BatchParser<'_> {
-    /// Returns the operation or the validation error of each part. The outer error rejects the whole batch.
+    /// Returns the operation on each line of the batch, or that line's validation error. The outer error rejects the
+    /// whole batch.
     pub fn parse_parts(&self) -> Result<Vec<Result<Op, ApiError>>, ApiError> {
         let text = str::from_utf8(self.body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(self.body));
         let text =

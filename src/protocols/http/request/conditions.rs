@@ -55,7 +55,8 @@ impl Conditions {
         }
     }
 
-    /// Returns whether the attempt from [`Self::first_attempt`] always decides the write, whatever the key's version.
+    /// Returns whether one conditional write to the shard, with the condition from [`Self::first_attempt`], is always
+    /// enough to evaluate these conditions. Other conditions, such as a list of several ETags, may need a retry.
     pub fn need_only_one_attempt(&self) -> bool {
         match (&self.if_match, &self.if_none_match) {
             (None, None | Some(EtagList::Any)) | (Some(EtagList::Any), None) => true,
@@ -108,8 +109,8 @@ impl Conditions {
     /// Returns the shard-level condition for the next attempt, after one failed and found the key at `version`. Returns
     /// `None` if the request's conditions do not hold at that version.
     pub fn next_attempt(&self, version: Option<u64>) -> Option<When> {
-        // Versions only increase. Once the key is past all versions in `If-None-Match`, no other writer can bring it
-        // back to one.
+        // Versions only increase. Once the key's version is higher than all versions listed in `If-None-Match`, that
+        // header holds whatever other clients write, so the next attempt need not compare versions for it.
         let is_past =
             matches!(&self.if_none_match, Some(EtagList::Versions(unwanted)) if unwanted.last().copied() < version);
         self.failure_status(version).is_none().then(|| match self.if_match {

@@ -12,7 +12,7 @@ use crate::{
 /// Values of `Content-Encoding` that mean an unencoded body. Some clients put the character set into this header.
 const IDENTITY_ENCODINGS: [&str; 6] = ["", "identity", "utf-8", "utf8", "binary", "none"];
 
-/// Conditional headers. Among writes, only those of a single key accept them.
+/// The headers that make a request conditional. The only writes that accept them are single-key writes.
 const CONDITIONAL_HEADERS: [HeaderName; 3] = [header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE];
 
 /// Returns whether `method` is read-only, that is, GET or HEAD.
@@ -25,8 +25,8 @@ pub fn content_length(headers: &HeaderMap) -> Option<usize> {
     headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// Runs the header checks that apply to all routes, and rejects the headers of key writes on routes that do not support
-/// them.
+/// Runs the header checks that apply to all routes. Also rejects headers meant for single-key writes, such as
+/// `If-Match` and `Idempotency-Key`, on routes that do not support them.
 pub fn check(head: &Parts, limits: &Limits) -> Result<(), ApiError> {
     let headers = &head.headers;
     if content_length(headers).is_some_and(|bytes| bytes > limits.body_bytes_max) {
@@ -79,7 +79,7 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
     Ok(())
 }
 
-/// Fails with 400 and the message `why` if any of the headers `names` is present.
+/// Fails with status 400 and the message `reason` if any of the headers `names` is present.
 fn reject_headers(headers: &HeaderMap, names: &[HeaderName], why: &str) -> Result<(), ApiError> {
     let found = names.iter().find(|name| headers.contains_key(*name));
     found.map_or(Ok(()), |name| Err(ApiError::bad_request("", format!("{name}: {why}"))))

@@ -47,8 +47,8 @@ fn is_harmless(path: &str, pair: &str) -> bool {
     if path == "/status" {
         return !resembles_can_stop(name);
     }
-    // Accept only a numeric cache buster. Any other value may be the tail of an unescaped key, or hide a wrongly joined
-    // parameter, as in `?_=1?ttl=3s`.
+    // Ignore the cache-busting parameter `_` only if its value is numeric. Any other value may be the tail of an
+    // unescaped key, or hide a wrongly joined parameter, as in `?_=1?ttl=3s`.
     name == "_" && !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
 }
 

@@ -96,7 +96,8 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
 /// Returns the range that a `POST /delete-range` request deletes. Rejects empty fields, so that an unset variable in a
 /// script cannot widen the range.
 pub fn range_to_delete(asked: DeleteRange, limits: &Limits) -> Result<KeyRange, ApiError> {
-    // An empty base64 field is the explicit way to request an unbounded side, and the Rust client uses it.
+    // Reject an empty text bound, which may come from an unset variable in a script. To delete without that bound, a
+    // client must send an empty base64 field, as the Rust client does.
     for (name, text, base64) in [("start", &asked.start, &asked.start_base64), ("end", &asked.end, &asked.end_base64)] {
         if text.as_deref() == Some("") && base64.is_none() {
             return Err(bad_request(format!(

@@ -43,7 +43,8 @@ fn convert_entries<T, U>(
     read: impl Fn(T) -> Result<U, ApiError>,
 ) -> Result<Vec<U>, ApiError> {
     let placed = |place, error: ApiError| ApiError { error: format!("{list}[{place}]: {}", error.error), ..error };
-    // Do not use `collect`, which would reuse the allocation of `entries`. That is many times larger than needed.
+    // Do not use `collect`, which would convert in place and keep the allocation of `entries`. The parsed JSON entries
+    // are many times larger than the converted ones.
     let mut all = Vec::with_capacity(entries.len());
     for (place, entry) in entries.into_iter().enumerate() {
         all.push(read(entry).map_err(|error| placed(place, error))?);

@@ -13,9 +13,9 @@ pub const CLIENT_SESSION: HeaderName = HeaderName::from_static("client-session")
 
 const NAME_BYTES_MAX: usize = 255;
 
-/// How far a sequence number may exceed the Unix time in microseconds (142 years). A shard requires new sessions to
-/// exceed the numbers of expired ones. The limit grows with time, because one request that reached a fixed maximum
-/// could block all session writes permanently.
+/// How far a session's sequence number may exceed the Unix time in microseconds (by 142 years). A shard accepts a new
+/// session only if its number is higher than those of all expired sessions. With a fixed maximum, one request that used
+/// it would block all new sessions forever, so the limit moves with the clock.
 const SEQUENCE_AHEAD_MAX: u64 = 1 << 52;
 
 /// A parsed `Client-Session` header: the session's name and the write's sequence number.

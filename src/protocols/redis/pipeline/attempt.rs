@@ -27,14 +27,16 @@ pub(super) struct GroupOutcome {
 }
 
 impl GroupOutcome {
-    /// Returns whether a single command, running concurrently with other lanes, could not reserve memory for its reply.
+    /// Returns whether the attempt was a single command that could not reserve memory for its reply, while other
+    /// commands of the pipeline were running concurrently.
     pub fn lacks_memory(&self) -> bool {
         self.group.commands == 1 && self.results.is_empty()
     }
 }
 
 impl CommandBatch {
-    /// Chooses the next command group of `lane`, and attempts it once.
+    /// Chooses the next group of commands from `lane` (a sequence of pipelined commands that must run in order), and
+    /// makes one attempt to execute it.
     pub(super) async fn try_next_group(&self, lane: &[&PipelinedCommand<'_>]) -> GroupOutcome {
         let group = CommandGroup::choose(
             lane,
@@ -56,9 +58,9 @@ impl CommandBatch {
         GroupOutcome { group, results }
     }
 
-    /// Runs one command by itself. Returns `None` if it lacks memory for its reply while other lanes of the pipeline
-    /// are running. Waiting would not help in that case, since those lanes hold the memory of their replies until this
-    /// one has returned.
+    /// Runs one command by itself. Returns `None` if there is no memory for its reply while other lanes (independent
+    /// command sequences of the pipeline) are running. Waiting would not help then, since those lanes keep the memory
+    /// of their replies until this command has returned.
     async fn run_alone(&self, command: &PerKeyCommand) -> Option<Result<ReservedReply, Error>> {
         if self.running_lanes == 1 {
             return Some(self.retry_until_memory(|| self.run_per_key_command(command)).await);
@@ -70,7 +72,8 @@ impl CommandBatch {
         }
     }
 
-    /// Returns the errors for those commands of a failed command group that cannot be retried.
+    /// Returns the errors to report after a group of pipelined commands has failed. Commands that get no error here had
+    /// no effect, and will be retried.
     fn results_of_failure(
         &self,
         commands: &[&PipelinedCommand],
@@ -133,8 +136,9 @@ impl CommandBatch {
         Ok(Some(replies))
     }
 
-    /// Validates a read-only plan by reading its keys again. Returns the number of leading commands whose keys are
-    /// unchanged, and which therefore took effect atomically between the two reads.
+    /// Checks that a read-only group of commands saw a consistent state, by reading its keys a second time. Returns the
+    /// number of leading commands whose keys are unchanged, and which therefore took effect atomically between the two
+    /// reads.
     async fn confirm_reads(
         &self,
         commands: &[&PipelinedCommand<'_>],

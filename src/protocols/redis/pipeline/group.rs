@@ -17,7 +17,7 @@ use crate::{
     slot::CommandClock,
 };
 
-/// The maximum total size in bytes of the keys and values that a command group sends.
+/// The maximum total size in bytes of the keys and values that one group of pipelined commands sends to the shards.
 pub(super) const GROUP_BYTES_MAX: Threshold<usize> = threshold!("pipeline-stretch-bytes", 512 << 10);
 
 /// A pipelined command, with the properties that determine which commands it can be grouped with.
@@ -71,10 +71,10 @@ fn is_accepted((parts, _): &PerKeyCommand, gateway: &Gateway) -> bool {
         && check_part_sizes(parts, &gateway.limits).is_ok()
 }
 
-/// The cluster's support for a single shard command that writes the same key several times.
+/// Which kinds of transaction may write the same key several times within one shard, given the cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RepeatedWriteSupport {
-    /// Only programs without conditions are supported.
+    /// Only transactions without conditions may write a key more than once.
     Unconditional,
     Conditional,
 }
@@ -90,7 +90,8 @@ impl RepeatedWriteSupport {
 }
 
 impl CommandGroup {
-    /// Returns the longest valid command group at the start of `lane`. It always has at least one command.
+    /// Returns the longest prefix of `lane` (a sequence of pipelined commands that must run in order) that can run as
+    /// one atomic group. The group always has at least one command.
     pub(super) fn choose(
         lane: &[&PipelinedCommand],
         pace: &PipelineLimits,
@@ -140,8 +141,8 @@ impl CommandGroup {
         chosen
     }
 
-    /// Returns whether the shard runs this command group step by step, so that each write gets its own version and
-    /// watch event.
+    /// Returns whether the shard runs this group of commands one write at a time, so that each write gets its own
+    /// version and watch event.
     pub(super) fn is_stepwise(&self) -> bool {
         self.is_one_shard && self.has_repeated_writes
     }

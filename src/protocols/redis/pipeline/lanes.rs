@@ -7,7 +7,8 @@ use matrixkv_base::{planted, types::ShardId};
 use super::group::PipelinedCommand;
 use crate::group_limits::PipelineOrder;
 
-/// Divides the commands into lanes according to `order`. A command on several shards merges their lanes, since it must
+/// Divides the commands into lanes: sequences that each run in order, but in parallel with one another. `order` selects
+/// one lane for the whole connection, or one per shard. A command on several shards merges their lanes, since it must
 /// stay ordered with the commands of each.
 pub(super) fn split_into_lanes<'a, 'b>(
     commands: &'a [PipelinedCommand<'b>],

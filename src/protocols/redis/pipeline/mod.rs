@@ -55,8 +55,8 @@ impl Pipeline {
         }
     }
 
-    /// Runs the commands in rounds. Each round attempts one command group per lane, and then writes the replies in
-    /// order, up to the first that is still missing.
+    /// Runs the commands in rounds. Each round attempts one atomic group of commands from each lane (an independent
+    /// command sequence of the pipeline), and then writes the replies in order, up to the first that is still missing.
     async fn run_in_groups(self, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) -> io::Result<()> {
         let commands = PipelinedCommand::describe(&self.commands, batch);
         let lanes = lanes::split_into_lanes(&commands, batch.pipeline_limits.order);
@@ -71,7 +71,8 @@ impl Pipeline {
             let tries = try_lanes(&lanes[..batch.running_lanes], batch).await;
             batch.running_lanes = 1;
 
-            // If memory ran out, run only one lane in the next round, since a lone lane is allowed to wait for memory.
+            // If memory ran out, run only one lane (independent command sequence) in the next round. A command may wait
+            // for memory only if no other lane is running.
             let lacks_memory = tries.iter().any(|(_, tried)| tried.lacks_memory());
             lanes_max = if lacks_memory { 1 } else { CONCURRENT_LANES_MAX.get().min(2 * lanes_max) };
             let waited = batch.elapsed();
@@ -98,7 +99,8 @@ impl Pipeline {
     }
 }
 
-/// Attempts the next command group of each lane concurrently. Returns the outcomes, each with the index of its lane.
+/// Concurrently attempts the next group of commands of each lane (an independent command sequence of the pipeline).
+/// Returns the outcomes, each with the index of its lane.
 async fn try_lanes(lanes: &[&[&PipelinedCommand<'_>]], batch: &CommandBatch) -> Vec<(usize, GroupOutcome)> {
     if let [lane] = lanes {
         return vec![(0, batch.try_next_group(lane).await)];

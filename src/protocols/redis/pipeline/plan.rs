@@ -19,7 +19,7 @@ use crate::{
     transaction::edit_of,
 };
 
-/// The maximum size in bytes of the values that a command group reads, and of its replies.
+/// The maximum size in bytes of the values that one group of pipelined commands reads, and of its replies.
 pub(super) const REPLIES_BYTES_MAX: Threshold<usize> = threshold!("pipeline-reply-bytes", 4 << 20);
 
 /// Returns the sorted keys that must be read before `commands` run, each with whether its value is needed.
@@ -51,27 +51,30 @@ struct PrefetchedKey {
 
 /// The result of planning a command for one of its keys.
 struct PlannedKeyCommand {
-    /// The reply if it was computed locally, or `None` if it depends on the result of the step.
+    /// The reply if this node has computed it, or `None` if it depends on the result of the write that is sent to the
+    /// shard.
     reply: Option<Reply>,
     has_step: bool,
 }
 
-/// The program steps and the known replies for a prefix of a command group.
+/// The execution plan for a prefix of a group of pipelined commands: the transaction steps to send to the shards, and
+/// the replies that are already known.
 pub(super) struct GroupPlan {
     read_keys: Vec<PrefetchedKey>,
     parts: Vec<PlannedKeyCommand>,
     steps: Vec<Step>,
-    /// For each command, the total number of steps of that command and all earlier ones.
+    /// For each command, the total number of transaction steps of that command and all earlier ones.
     cumulative_steps: Vec<usize>,
     /// The total size in bytes of the replies computed locally.
     pub reply_bytes: usize,
-    /// The bytes by which the written values exceed the data in the commands.
+    /// How many more bytes the commands write than they were sent with, for example through the zero padding of
+    /// `SETRANGE`.
     pub grown_bytes: usize,
 }
 
 impl GroupPlan {
     /// Plans `commands`, stopping before the first one that cannot be included. `keys` is the result of
-    /// [`keys_to_read`], and `seen` has the state of each of those keys.
+    /// [`keys_to_read`], and `observed` has the state of each of those keys.
     pub fn new(
         commands: &[&PipelinedCommand],
         keys: &[(Bytes, bool)],
@@ -124,8 +127,8 @@ impl GroupPlan {
         let was_there = read.slot.exists();
         let reply = part.apply(&mut read.slot, clock, value_bytes_max);
         let change = read.slot.take_change();
-        // The command created the key and deleted it again. A delete step on a missing key would leave no trace for
-        // `WATCH`.
+        // The command created the key and deleted it again, as `SET` with an expiry in the past does. Run it alone: in
+        // a group it would become a delete of a missing key, which a client that uses `WATCH` would not notice.
         if !was_there && change == Some(Change::Remove) {
             return false;
         }
@@ -144,7 +147,7 @@ impl GroupPlan {
         self.cumulative_steps.len()
     }
 
-    /// Takes the program that applies the planned changes, or returns `None` if there are none.
+    /// Takes the conditional transaction that applies the planned changes, or returns `None` if there are no changes.
     pub fn take_program(&mut self) -> Option<Program> {
         if self.steps.is_empty() {
             return None;
@@ -159,9 +162,11 @@ impl GroupPlan {
         Some(program)
     }
 
-    /// Returns the number of commands that are complete once the first `steps` steps of the program have run.
+    /// Returns the number of commands that are complete once the first `steps` steps of the planned transaction have
+    /// run.
     pub fn commands_completed_by(&self, steps: usize) -> usize {
-        // If no step has run, the conditions may have failed, so even the leading reads cannot be trusted.
+        // If no step has run, the transaction's version checks may have failed. The values that were read may then be
+        // stale, so not even the leading read-only commands count as complete.
         if steps == 0 { 0 } else { self.cumulative_steps.partition_point(|until| *until <= steps) }
     }
 

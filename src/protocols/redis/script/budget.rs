@@ -8,7 +8,8 @@ use std::{
 use matrixkv_base::types::{Instant, Rng};
 use matrixkv_node::gateway::Gateway;
 
-/// The maximum number of steps per transaction, counting Lua instructions and the work done in library functions.
+/// The maximum amount of work that the Lua scripts of one transaction may do, in steps. Lua instructions and the work
+/// done in library functions both count as steps.
 const STEPS_MAX: u64 = 20_000_000;
 /// The time limit for the scripts of a transaction. Counting steps is not enough, since one instruction may copy or
 /// compare megabytes.

@@ -93,8 +93,8 @@ fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) ->
         lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_STEPS), count)?;
         runner.call(load_function(&lua, &script.source)?)
     })?;
-    // Check the time limit here too. The hook above runs only every `HOOK_STEPS` instructions, so never for a very
-    // short script, and a transaction may have thousands of those.
+    // Check the time limit once more after the script has ended. The Lua hook checks it only every `HOOK_STEPS`
+    // instructions, so never for a very short script, and a transaction may have thousands of short scripts.
     budget.spend(0)?;
     let (false, Value::Table(error)) = (is_done, &result) else { return replier.reply(&result, 0) };
     let why = replier.string_field(error, "err")?.unwrap_or_else(|| "ERR unknown error".into());
@@ -104,8 +104,8 @@ fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) ->
     Ok(Reply::Error(format!("{why} script: {}{place}", script.sha)))
 }
 
-/// Builds the table of host functions for the prelude. An `Err` from one of them terminates the script, so errors that
-/// the script may catch are returned as values.
+/// Builds the table of Rust functions that `prelude.lua` calls to implement a script's libraries. An `Err` from one of
+/// them terminates the script, so errors that the script may catch are returned as values.
 fn host(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) -> mlua::Result<Table> {
     let host = lua.create_table()?;
     let keys = script.keys.iter().cloned().map(empty_key::to_client_key).collect();
