@@ -71,7 +71,7 @@ pub enum Action {
     Sleep(Duration),
     /// Reread the data files, bypassing the engines. Completes with [`Event::Rechecked`].
     Recheck {
-        /// Whether wrong bytes fail the check. If false, only I/O errors do.
+        /// Whether a checksum mismatch fails the check. If false, only I/O errors do.
         counts_wrong_bytes: bool,
     },
     /// Poll all nodes for their health. Completes with [`Event::Surveyed`].
@@ -80,9 +80,9 @@ pub enum Action {
     Verify,
     /// Write the corruption marker to `store.damaged`.
     SaveMarker(CorruptionMarker),
-    /// Delete the corruption marker.
+    /// Delete the corruption marker file `store.damaged`.
     ClearMarker(FilePermit<ClearMarker>),
-    /// Abandon the data files, so that the next start quarantines them.
+    /// Give up the corrupt data files, so that the next start quarantines them and joins as a new store.
     AbandonFiles(FilePermit<AbandonFiles>),
     /// Quarantine the data files by renaming them.
     QuarantineFiles(FilePermit<QuarantineFiles>),
@@ -123,7 +123,8 @@ pub enum Exit {
 pub enum Event {
     /// An action that has no result has completed.
     Done,
-    /// The engines are open. Carries the corruption marker of earlier runs, if there is one.
+    /// The engines are open. Carries the contents of the corruption marker file, if the node hit read errors before its
+    /// restart.
     Opened(Option<CorruptionMarker>),
     /// The engines failed to open, because a file is unreadable or corrupt.
     OpenFailed {
@@ -144,7 +145,7 @@ pub enum Event {
     /// [`Action::Recheck`] has reread the data files. Carries the fault that it found, or `None` if the files are
     /// healthy.
     Rechecked(Option<ReadFault>),
-    /// The health poll has finished with this survey of the cluster.
+    /// The health poll of all nodes ([`Action::Survey`]) has finished with this result.
     Surveyed(ClusterSurvey),
     /// [`Action::Verify`] has finished. Carries the stores that read all their data and have no corruption left, or the
     /// reason why a store failed.

@@ -10,9 +10,10 @@ use crate::{
 
 /// The number of node starts or file checks that must hit a read error before it counts as persistent.
 pub(super) const PERSISTENT_ERROR_COUNT: usize = 3;
-/// The maximum number of errors that a corruption marker keeps.
+/// The maximum number of read errors that the corruption marker file keeps.
 const ERRORS_MAX: usize = 256;
-/// The factor by which [`CorruptionMarker::witness_radius`] grows with each additional affected shard.
+/// The factor by which the number of neighbouring replicas that stop applying entries
+/// ([`CorruptionMarker::witness_radius`]) grows with each additional corrupt shard.
 const WITNESS_RADIUS_GROWTH: usize = 8;
 
 /// A read error that made the node exit or restart, stored as one line of the corruption marker file `store.damaged`.
@@ -75,8 +76,8 @@ impl CorruptionMarker {
         Vec::from_iter(self.0.iter().map(FileFault::text)).join("\n")
     }
 
-    /// Returns the message of the newest error. Falls back to a generic message, because a marker written on a full
-    /// disk may be empty.
+    /// Returns the message of the newest error. Falls back to a generic message, because the corruption marker file may
+    /// be empty if it was written on a full disk.
     pub(super) fn last_error(&self) -> &str {
         self.0.first().map_or(CORRUPTION_SUFFIX, |fault| &fault.message)
     }
@@ -95,7 +96,7 @@ impl CorruptionMarker {
     }
 
     /// Returns whether corruption is proven, meaning that the node has read wrong bytes and not only hit I/O errors. An
-    /// empty marker counts as proof.
+    /// empty corruption marker file counts as proof.
     pub(super) fn proves_corruption(&self) -> bool {
         self.0.is_empty() || self.0.iter().any(|line| line.fault == ReadFault::WrongBytes)
     }

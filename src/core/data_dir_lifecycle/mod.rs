@@ -22,21 +22,22 @@
 //! The engine replaces a file with a complete copy when it shrinks, repairs or migrates that file. Apart from that,
 //! renaming or deleting a data file requires a [`FilePermit`], which only this module can create:
 //!
-//! - [`AbandonFiles`] requires a cluster that is built to survive the loss of a node ([`DataDirStatus::has_peers`], maintained by
-//!   `node::corruption::contacts`). A data directory that fails to open because of wrong bytes is then abandoned
-//!   without consulting the peers, since its node cannot run and so contributes to no quorum. All other cases require
-//!   persistent corruption, a quorum for every shard and for Prophet without this node, and a *verification*: every
-//!   other store that responds and knows of no corrupt file has read all its data, and has no corruption left.
+//! - [`AbandonFiles`] requires a cluster that is built to survive the loss of a node ([`DataDirStatus::has_peers`],
+//!   maintained by `node::corruption::contacts`). A data directory that fails to open because of wrong bytes is then
+//!   abandoned without consulting the peers, since its node cannot run and so contributes to no quorum. All other cases
+//!   require persistent corruption, a quorum for every shard and for Prophet without this node, and a *verification*:
+//!   every other store that responds and knows of no corrupt file has read all its data, and has no corruption left.
 //! - [`QuarantineFiles`] follows at the next start.
-//! - [`ClearMarker`] requires an error-free pass over the files that a running node reads, which are all except the WALs.
-//! - [`RemoveQuarantined`] requires a healthy cluster or, if the disk is low on space, one that serves all keys and can spare this
-//!   node. It also requires a verification, and that no shard has ever been recovered without its quorum, because a
-//!   recovery makes a cluster healthy by losing writes. Only files that carry this cluster's id are deleted. Their rows
-//!   are not compared with the cluster's, so an administrator who starts a quorum from stale copies of its data
-//!   directories loses the later writes.
-//! - [`UnquarantineFiles`] requires an administrator, and an [`UnquarantineEvidence`] showing that the store has no successor, was not given
-//!   up, and has all writes that the other nodes know of. `node::corruption::take_back` starts one only for intact
-//!   files.
+//! - [`ClearMarker`] requires an error-free pass over the files that a running node reads, which are all except the
+//!   WALs.
+//! - [`RemoveQuarantined`] requires a healthy cluster or, if the disk is low on space, one that serves all keys and can
+//!   spare this node. It also requires a verification, and that no shard has ever been recovered without its quorum,
+//!   because a recovery makes a cluster healthy by losing writes. Only files that carry this cluster's id are deleted.
+//!   Their rows are not compared with the cluster's, so an administrator who starts a quorum from stale copies of its
+//!   data directories loses the later writes.
+//! - [`UnquarantineFiles`] requires an administrator, and an [`UnquarantineEvidence`] showing that the store has no
+//!   successor, was not given up, and has all writes that the other nodes know of. `node::corruption::take_back` starts
+//!   one only for intact files.
 //!
 //! Invariants, which `tests/core/data_dir_lifecycle.rs` checks for all interleavings of the steps and crashes of three
 //! nodes. In that test each survey is atomic and all corruption exists from the start; simulation seeds cover the rest.
@@ -76,8 +77,8 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// The delays in seconds between attempts to open files after an I/O error.
 const OPEN_RETRY_DELAYS_SECS: [u64; 4] = [1, 2, 4, 8];
-/// The number of times that a node with a failed engine tries to abandon its files before it restarts. The retries give
-/// its shards time to elect new leaders.
+/// The number of times that a node with a failed storage engine checks whether the cluster can do without its files,
+/// before it restarts with them instead. The retries give its shards time to elect new leaders.
 const ATTEMPTS_BEFORE_RESTART: usize = 4;
 
 // The reasons for keeping quarantined files, as shown to the administrator.
@@ -98,10 +99,11 @@ pub enum DataDirState {
     Starting,
     /// The files are healthy, and there is nothing to do.
     Healthy,
-    /// The node left a [`CorruptionMarker`] file before its restart. It serves requests while it rereads its data files
-    /// to see whether the error persists.
+    /// A [`CorruptionMarker`] file shows that the node hit a read error before its restart. The node serves requests
+    /// while it rereads its data files to see whether the error persists.
     Suspect {
-        /// The number of checks that have failed with a read error. Wrong bytes set it to the limit immediately.
+        /// The number of rereads that have failed with an I/O error. A checksum mismatch proves corruption, and sets
+        /// this to the limit immediately.
         failed_checks: usize,
     },
     /// The data files were reread without an error, and the corruption marker file is being removed.
@@ -112,7 +114,7 @@ pub enum DataDirState {
     Restarting,
     /// The node is checking whether the cluster can do without its files, so that it can abandon them.
     Leaving(AbandonCause, RedundancyCheckPhase),
-    /// The files are abandoned, and the next start quarantines them.
+    /// The node has given up its corrupt files, and the next start quarantines them by renaming.
     Abandoned,
     /// Quarantined files exist, and the node is checking whether the cluster has all their data.
     Refilling(RedundancyCheckPhase),
@@ -174,7 +176,8 @@ impl RetrySchedule {
 #[derive(Clone, Debug)]
 pub struct DataDirLifecycle {
     state: DataDirState,
-    /// The corruption marker, as stored in `store.damaged`.
+    /// The read errors that have made this node exit or restart, as stored in the corruption marker file
+    /// `store.damaged`.
     marker: Option<CorruptionMarker>,
     /// The message of the error that revealed the corruption.
     error_message: String,
@@ -247,7 +250,8 @@ impl DataDirLifecycle {
         self.state
     }
 
-    /// Returns the corruption marker, which lists the errors of this run and earlier ones.
+    /// Returns the contents of the corruption marker file, which lists the read errors from before and since the last
+    /// restart.
     pub fn marker(&self) -> Option<&CorruptionMarker> {
         self.marker.as_ref()
     }
@@ -299,7 +303,7 @@ impl DataDirLifecycle {
         self.error_message = message;
         match fault {
             ReadFault::Unreadable => self.try_to_abandon_files(AbandonCause::Unreadable),
-            // This data directory will never open, so no quorum can depend on it.
+            // The files are corrupt and will never open, so no quorum can depend on this node.
             ReadFault::WrongBytes => self.abandon_files(),
         }
     }
@@ -337,7 +341,8 @@ impl DataDirLifecycle {
         if !local.has_peers {
             return Action::Exit(Exit::DiskError(message));
         }
-        // Write the corruption marker file before anything else, because the next start must know which page to avoid.
+        // Write the corruption marker file before anything else, because after a restart the node must know which shard
+        // hit the bad page, so that it can stop applying that shard's entries.
         let marker = self.marker.take().unwrap_or_default().with_error(line);
         (self.state, self.marker, self.error_message, self.keep_reason) =
             (DataDirState::Corrupt(fault), Some(marker.clone()), message, None);
@@ -378,13 +383,13 @@ impl DataDirLifecycle {
             return self.abandon_files_if_corrupt(now, failed_checks, local);
         }
         let marker = self.marker.as_ref().expect("a suspect data directory has a corruption marker");
-        // Only the engine can distinguish a zeroed block from one that was never written. Rereading the files would
-        // miss the corruption, so treat it as confirmed.
+        // A recheck of the raw files cannot distinguish a zeroed block from one that was never written; only the engine
+        // can. It would miss this corruption, so treat the corruption as confirmed.
         if marker.has_zeroed_block() {
             return self.on_rechecked(now, failed_checks, Some(ReadFault::WrongBytes), local);
         }
-        // A node that exits during a flush leaves free blocks without valid checksums, which are harmless. Wrong bytes
-        // therefore count only if an engine has encountered some.
+        // A node that exits during a flush leaves free blocks without valid checksums, which are harmless. The recheck
+        // therefore counts checksum mismatches only if an engine has hit one too.
         Action::Recheck { counts_wrong_bytes: marker.proves_corruption() }
     }
 
@@ -446,7 +451,8 @@ impl DataDirLifecycle {
             }
             (RedundancyCheckPhase::Waiting, Event::Done) => return self.try_to_abandon_files(cause),
             (RedundancyCheckPhase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
-                // Verify first, because the remaining quorum may have corruption that no read has detected yet.
+                // Have the other stores read all their data first, because their replicas may have corruption that no
+                // read has detected yet.
                 Ok(()) => {
                     log::info!("waiting for the other stores to verify their data");
                     self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Verifying);
@@ -454,9 +460,9 @@ impl DataDirLifecycle {
                 }
                 Err(reason) => reason,
             },
-            // From this state on, the node's report announces that it is leaving. If two nodes get here, the one that
-            // surveys last sees the other. A node whose files do not open announces nothing, but the others count it as
-            // down.
+            // From this state on, the node's disk report announces that it is about to abandon its files. If two nodes
+            // get here, the one that polls the cluster last sees the other's announcement and backs off. A node whose
+            // files do not open announces nothing, but the others count it as down.
             (RedundancyCheckPhase::Verifying, Event::Verified(Ok(stores))) => {
                 (self.state, self.verified_stores) = (DataDirState::Leaving(cause, RedundancyCheckPhase::Confirming), stores);
                 return Action::Survey;

@@ -13,8 +13,8 @@ use crate::{
 pub struct ClusterSurvey {
     /// The id of the polled cluster.
     pub cluster: ClusterId,
-    /// The reason why the survey may be missing shards, or the report of a store that counts as healthy. An incomplete
-    /// survey proves nothing.
+    /// The reason why this health poll is incomplete: shards may be missing from it, or a store that counts as healthy
+    /// has not reported on its disk. An incomplete poll proves nothing.
     pub incomplete_reason: Option<String>,
     /// The reason why a shard or Prophet would lose its quorum without this node.
     pub needed_reason: Option<String>,
@@ -55,8 +55,8 @@ impl ClusterSurvey {
         ClusterSurvey { incomplete_reason: Some(reason), ..ClusterSurvey::default() }
     }
 
-    /// Checks that all shards and Prophet keep a quorum without this node, and that no other store needs a value from
-    /// it. The error explains why not.
+    /// Checks that all shards and Prophet keep a quorum without this node, and that no other store has corruption whose
+    /// repair may need this node's data. The error explains why the node cannot be spared.
     pub(super) fn can_spare_node(&self) -> Result<(), String> {
         if let Some(reason) = self.incomplete_reason.as_ref().or(self.needed_reason.as_ref()) {
             return Err(reason.clone());
@@ -81,8 +81,8 @@ impl ClusterSurvey {
         self.incomplete_reason.is_none() && self.serves_all_keys && (self.is_healthy || needs_space)
     }
 
-    /// Checks that every store that this survey considers healthy is in `verified`, the stores that have read all their
-    /// data. That check skips stores that are down when it starts, and such a store may have returned since.
+    /// Checks that every other store without a corrupt file is in `verified`, the stores that have read all their data.
+    /// The verification skips stores that are down when it starts, and such a store may have returned since.
     pub(super) fn ensure_all_verified(&self, verified: &BTreeSet<StoreId>) -> Result<(), String> {
         let mut healthy = self.other_disks.iter().filter(|other| other.corrupt_file.is_none());
         match healthy.find(|other| !verified.contains(&other.store)) {

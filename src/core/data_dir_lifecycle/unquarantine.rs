@@ -25,7 +25,8 @@ pub struct UnquarantineEvidence {
 pub enum PeerResponse {
     /// The node does not respond.
     Unreachable,
-    /// The node does not respond, but the administrator has confirmed that it knows of no recovery.
+    /// The node does not respond, but the administrator has confirmed that it knows nothing of a recovery from
+    /// quorum loss.
     Stopped,
     /// The node is running, but has not yet reported which [`DataDirVersion`] of the quarantined files it remembers.
     Pending,

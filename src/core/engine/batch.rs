@@ -49,14 +49,17 @@ pub struct Batch {
     before_undo_scope: Option<(u64, SyncUrgency)>,
     /// The undo log of the current scope: the table and index of each changed row, and the change that it replaced.
     undo: Vec<(Table, usize, Option<Option<Bytes>>)>,
-    /// The position in its raft entry at which the command being applied ends.
+    /// The position in the raft entry at which the command that is being applied ends. The WAL uses it to find the
+    /// command's value in that entry.
     command_end: Option<EntryPosition>,
-    /// The number of bytes of the current command that follow the part being applied, see [`Batch::set_source_part`].
+    /// For a command that is applied in several parts: the number of bytes of the command that follow the current part.
+    /// See [`Batch::set_source_part`].
     bytes_after_part: u32,
     /// For each long row, the position in its raft entry at which the command that wrote it ends. The commit uses these
     /// hints to find the value in that entry, so that the WAL stores it only once.
     reference_hints: References,
-    /// False only if [`Table::Headers`] is empty in both the view and this batch, which lets reads skip that table.
+    /// False only if no row has a separately stored header ([`Table::Headers`] is empty in both the view and this
+    /// batch), which lets reads skip that table.
     may_have_headers: bool,
 }
 
@@ -141,8 +144,8 @@ impl Batch {
         self.get_raw(table, key)
     }
 
-    /// Returns the row combined with its newer header, or `None` if it has no such header. See
-    /// [`headers::read_with_header`].
+    /// Returns the row of `key` with its header replaced by the update in [`Table::Headers`], or `None` if that table
+    /// has no update for the key. See [`headers::read_with_header`].
     fn get_with_header<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data {
             headers::read_with_header(key, |table, key| self.get_raw(table, key))
@@ -151,7 +154,7 @@ impl Batch {
         }
     }
 
-    /// Returns the row as it is stored in its table, ignoring any newer header.
+    /// Returns the row as it is stored in `table`, without applying a header update from [`Table::Headers`].
     #[inline]
     fn get_raw<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         match self.changes.get(&table).and_then(|changes| changes.get(key)) {
@@ -218,9 +221,10 @@ impl Batch {
     /// indefinitely, such as a new TTL.
     pub fn put_long_lived_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         let stored = self.get_raw::<RowPreview>(Table::Data, key).ok().flatten();
-        // A raft snapshot delivers the value joined with the new header, so replicas may store the same value under
-        // different headers. One can repair the other's value only if the whole header fits in the value pointer, where
-        // corruption of the value log does not affect it.
+        // Store the header separately only if both the old and the new header fit in the prefix that a value pointer
+        // keeps. A raft snapshot delivers the value joined with the new header, so replicas may store the same value
+        // under different headers. To repair a corrupt value from another replica's copy, a replica needs its own
+        // header, and only the pointer keeps that intact.
         let is_short = |row_bytes: usize| row_bytes <= value_bytes + PREFIX_BYTES;
         let are_short = is_short(row.len()) && stored.as_ref().is_some_and(|stored| is_short(stored.bytes()));
         if are_short && self.view.has_full_layout() && !is_same_row(stored, key, &row) {
@@ -231,8 +235,8 @@ impl Batch {
         }
     }
 
-    /// Writes a row of [`Table::Data`]. If `row` equals the row from before [`Self::put_header`], only the newer header
-    /// is deleted, and the value is not rewritten.
+    /// Writes a row of [`Table::Data`]. If `row` merely undoes an earlier [`Self::put_header`], as releasing a lock
+    /// does, only the separately stored header is deleted, and the value is not rewritten.
     pub fn put_or_restore(&mut self, key: &[u8], row: Bytes) {
         if self.may_have_header(key) && is_same_row(self.get_raw(Table::Data, key).ok().flatten(), key, &row) {
             self.record_change(Table::Headers, Key::new(key), None);

@@ -17,7 +17,8 @@ pub enum BlockingMode {
     Blocking,
     /// The read fails with [`EngineError::NotCached`] and has no other effect.
     NonBlocking,
-    /// The read blocks, but fails the run in the simulator: the caller should have chosen one of the other modes.
+    /// The caller has not chosen a mode for this read. The read blocks, but the simulator reports it as a violation,
+    /// because it could stall the store's event loop.
     Unspecified,
 }
 

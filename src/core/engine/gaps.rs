@@ -33,26 +33,29 @@ const GAP_ROWS_MIN: Threshold<usize> = threshold!("gap-rows", 16);
 /// that wait to be added to the next view.
 const GAPS_MAX: Threshold<usize> = threshold!("gaps", 1024);
 
-/// The prefix of a hollow row: a shard's row that has write ids, but neither a value nor a lock.
+/// The first bytes of a hollow row, which is the row of a deleted key: it has neither a value nor a lock, and only
+/// keeps the ids of recent writes to deduplicate retries.
 const HOLLOW_ROW_PREFIX: [u8; 2] = [2, 0];
 
 struct Gap {
     range: KeyRange,
-    /// The sequence number of the last report that created or extended this gap. The oldest gap is evicted first.
+    /// The sequence number of the last scan report that created or extended this range of deleted keys. The range with
+    /// the lowest number is evicted first.
     last_report: u64,
 }
 
-/// A gap found by a scan, together with the flushed state of the view that the scan read.
+/// A range of deleted keys that a scan has found, together with the version of the flushed tables that the scan read.
 struct GapReport(KeyRange, Weak<FlushedTables>);
 
 /// The known gaps (ranges that contain only deleted keys) as of one commit. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct Gaps {
-    /// The gaps, sorted by key. They do not overlap, and none is unbounded.
+    /// The ranges that contain only deleted keys, sorted by key. They do not overlap, and none is unbounded.
     known: Arc<Vec<Arc<Gap>>>,
-    /// The number of reports applied so far.
+    /// The number of reported ranges that have been merged into `known` so far.
     reports_applied: u64,
-    /// Gaps that scans have reported and that are not yet applied. All clones share this list.
+    /// Ranges of deleted keys that scans have reported, and that are not yet merged into `known`. All clones share this
+    /// list.
     reports: Arc<Mutex<Vec<GapReport>>>,
 }
 
@@ -65,7 +68,7 @@ impl Gaps {
         !self.reports().is_empty()
     }
 
-    /// Returns the indices in `known` of the gaps that overlap `start..end`.
+    /// Returns the indices in `known` of the gaps (ranges of deleted keys) that overlap `start..end`.
     fn overlapping_indices(&self, start: &[u8], end: &[u8]) -> std::ops::Range<usize> {
         let first = self.known.partition_point(|gap| *gap.range.end <= *start);
         first..first + self.known[first..].partition_point(|gap| end.is_empty() || *gap.range.start < *end)
@@ -75,8 +78,8 @@ impl Gaps {
         self.known[self.overlapping_indices(start, end)].iter().map(|gap| &gap.range)
     }
 
-    /// Returns the subranges of `start..end` that lie outside all gaps, in `order`. Each is computed only when the scan
-    /// reaches it.
+    /// Returns the subranges of `start..end` that lie outside all gaps (ranges of deleted keys), in `order`. Each
+    /// subrange is computed only when the scan reaches it.
     pub fn ranges_outside<'a>(
         &'a self,
         order: Order,
@@ -95,7 +98,8 @@ impl Gaps {
         })
     }
 
-    /// Updates the gaps for a committed batch, splitting them at every key that the batch makes visible.
+    /// Updates the gaps (ranges of deleted keys) for a committed batch, by splitting them at every key that the batch
+    /// writes again.
     #[inline]
     pub fn on_commit(&mut self, changes: &BatchChanges) {
         if self.known.is_empty() {
@@ -110,7 +114,7 @@ impl Gaps {
         }
     }
 
-    /// Removes `key` from the gap that contains it, if any, by splitting that gap.
+    /// Removes `key` from the gap (range of deleted keys) that contains it, if any, by splitting that gap.
     fn exclude_key(&mut self, key: &[u8]) {
         let index = self.known.partition_point(|gap| *gap.range.end <= *key);
         let Some(gap) = self.known.get(index).filter(|gap| gap.range.contains(key)).cloned() else { return };
@@ -121,7 +125,7 @@ impl Gaps {
         self.evict_oldest();
     }
 
-    /// Evicts the least recently reported gaps until at most [`GAPS_MAX`] remain.
+    /// Evicts the least recently reported gaps (ranges of deleted keys) until at most [`GAPS_MAX`] remain.
     fn evict_oldest(&mut self) {
         while self.known.len() > GAPS_MAX.get() {
             let oldest =
@@ -130,12 +134,12 @@ impl Gaps {
         }
     }
 
-    /// Adds the reported gaps to the known ones. `tables` and `layers` are the current state, and keys written in
-    /// `layers` are excluded from the new gaps.
+    /// Adds the gaps (ranges of deleted keys) that scans have reported to the known ones. `tables` and `layers` are the
+    /// engine's current state. Keys that were written again in `layers` are excluded from the new gaps.
     pub fn apply_reports(&mut self, tables: &Arc<FlushedTables>, layers: &[Arc<Layer>]) {
         let reports = std::mem::take(&mut *self.reports());
-        // Drop reports from before the last flush: the layers no longer contain every change made since the scan's
-        // view. The next scan will report the gap again.
+        // Drop reports from scans that began before the last flush. Keys may have been written since such a scan, and
+        // the memtable layers no longer show them all. The next scan will report the range again.
         for GapReport(range, _) in reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables)) {
             let unknown = range.subtract(self.overlapping(&range.start, &range.end).cloned().collect());
             let indices = self.overlapping_indices(&range.start, &range.end);
@@ -154,7 +158,7 @@ impl Gaps {
         }
     }
 
-    /// Removes from the gaps every key within `bounds` that a change in `layers` has made visible.
+    /// Removes every key within `bounds` that `layers` have written again from the gaps (ranges of deleted keys).
     fn exclude_written_keys(&mut self, layers: &[Arc<Layer>], bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
         for table in [Table::Data, Table::Headers] {
             for (key, _) in layers.iter().filter_map(|layer| layer.get(&table)).flat_map(|rows| rows.range(bounds)) {
@@ -166,8 +170,8 @@ impl Gaps {
     }
 }
 
-/// Returns whether this change may make its key visible to reads, that is, whether it writes a header or a row that is
-/// not hollow.
+/// Returns whether this change may make its key visible to reads. That is the case if it writes a header, or any row
+/// other than the tombstone of a deleted key.
 fn may_be_visible(table: Table, row: Option<&[u8]>) -> bool {
     row.is_some_and(|row| table == Table::Headers || !row.starts_with(&HOLLOW_ROW_PREFIX))
 }
@@ -178,9 +182,10 @@ pub(crate) struct GapFinder<'a> {
     gaps: &'a Gaps,
     tables: &'a Arc<FlushedTables>,
     order: Order,
-    /// The scan position just past the last row that was not hollow, or the position at which the scan began.
+    /// The scan position just past the last row that had a value or a lock, or the position at which the scan began.
     scan_position: Vec<u8>,
-    /// The first hollow key seen since `scan_position`. `last_hollow_key` is the latest one, and `hollow_rows` is their count.
+    /// The first key of the current stretch of hollow rows (tombstones of deleted keys). `last_hollow_key` is the
+    /// latest key of the stretch, and `hollow_rows` is its length.
     first_hollow_key: Vec<u8>,
     last_hollow_key: Vec<u8>,
     hollow_rows: usize,
@@ -223,9 +228,9 @@ impl<'a> GapFinder<'a> {
         }
     }
 
-    /// Reports the current stretch of hollow rows as a gap, if it is long enough. The gap also covers the known gaps
-    /// that the scan skipped on the way, but not the unused keys beyond them: a queue writes its new jobs there, and
-    /// each would split the gap.
+    /// Reports the current stretch of deleted keys as a gap that later scans can skip, if it is long enough. The range
+    /// extends over the known gaps that this scan skipped just before the stretch. It does not extend over unused keys
+    /// at its ends, because a queue writes its new jobs there, and each job would split the gap.
     #[inline]
     fn report(&mut self) {
         if std::mem::take(&mut self.hollow_rows) < GAP_ROWS_MIN.get() {
@@ -252,7 +257,7 @@ impl<'a> GapFinder<'a> {
         }
     }
 
-    /// Ends the scan, and reports the final stretch of hollow rows if it is long enough.
+    /// Ends the scan, and reports the final stretch of deleted keys if it is long enough to be worth skipping.
     pub fn finish(mut self) {
         self.report();
     }

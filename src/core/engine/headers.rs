@@ -66,8 +66,8 @@ impl HeaderUpdate<'_> {
     }
 }
 
-/// Returns the row of `key` combined with its newer header, or `None` if it has no such header. `stored` reads a raw
-/// row from a table.
+/// Returns the row of `key` with its header replaced by the update in [`Table::Headers`], or `None` if that table has
+/// no update for the key. `stored` reads a raw row from a table.
 pub(super) fn read_with_header<T: FromStored>(
     key: &[u8],
     stored: impl Fn(Table, &[u8]) -> Result<Option<Bytes>, EngineError>,

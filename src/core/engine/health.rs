@@ -13,8 +13,8 @@ use bytes::Bytes;
 
 use super::{EngineError, value_log::pointer::ValuePointer};
 
-/// The number of times that a flush prefetches B-tree leaves after a cache miss. Once is not enough: the flush also
-/// writes small tables that are mostly cached, and would stop prefetching because they cause no miss.
+/// The number of groups of rows for which a flush keeps prefetching B-tree leaves after one cache miss. It is more than
+/// one because the flush also writes small tables that are mostly cached, and these must not switch prefetching off.
 const PREFETCHES_AFTER_MISS: u64 = 32;
 
 /// The first disk error of an engine, and what its reads have observed: cache misses, deleted rows and corrupt values.

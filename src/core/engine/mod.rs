@@ -1,11 +1,11 @@
 //! The storage engine, and the only module that uses redb. An [`Engine`] is one file of ordered tables. State machines
 //! read it through a [`View`] and change it through a [`Batch`].
 //!
-//! The driver commits one batch per turn of its event loop. A commit appends a record to the [write-ahead log](wal)
-//! (WAL), syncs at most once, and adds the rows to the [`memtable`]. When a WAL segment is full, a flush writes its
-//! rows to the [`tree`] and the [`value_log`], concurrently with later commits. [`reclaim`] returns unused space to the
-//! file system, and [`repair`] handles corruption. These components never lock each other: only [`handle`] coordinates
-//! them.
+//! The driver commits one batch per ready cycle. A commit appends a record to the [write-ahead log](wal)
+//! (WAL), syncs at most once, and adds the rows to the [`memtable`]. When a WAL segment is full, a flush
+//! writes its rows to the [`tree`] and the [`value_log`], concurrently with later commits. [`reclaim`] returns unused
+//! space to the file system, and [`repair`] handles corruption. These components never lock each other: only [`handle`]
+//! coordinates them.
 //!
 //! Invariants:
 //! - a power failure leaves a batch either complete or absent. An unsynced batch becomes durable with the next synced
@@ -77,7 +77,8 @@ pub const FORMAT_VERSION: u64 = 15;
 /// stored in redb's tables.
 const PLAIN_FORMAT: u64 = 11;
 
-/// The only format with an older block layout that a release has written. `migrate` copies such a file.
+/// The data format that released builds wrote with the older layout of block checksums. `migrate` converts such a file
+/// to the current layout.
 pub(crate) const OLD_LAYOUT_FORMAT: u64 = 6;
 
 /// The default size of a WAL segment, in bytes.
@@ -101,8 +102,9 @@ pub struct EngineOptions {
     /// Memory budget in bytes for the sorted runs, whose rows are flushed but not yet merged into the B-tree. A larger
     /// budget reduces write amplification.
     pub deferred_bytes: usize,
-    /// Whether opening the engine immediately writes the batches in the WAL to redb, however long that takes. The
-    /// checkpoint then writes at most as many pages as two segments have rows.
+    /// Whether opening the engine immediately writes the batches in the WAL to redb, however long that takes. To limit
+    /// the disk space needed, that checkpoint writes at most `segment_rows` rows to the B-tree, unless the batches have
+    /// more rows that cannot be deferred in a sorted run.
     pub checkpoint_on_open: bool,
 }
 

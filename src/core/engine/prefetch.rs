@@ -16,8 +16,8 @@ const CONCURRENT_VALUE_READS: usize = 64;
 /// Limit on the bytes that one prefetch of keys reads from the value log. The last value may exceed it.
 const VALUE_BYTES_MAX: usize = 2 << 20;
 
-/// The highest first byte of a row whose header holds only a version and possibly a TTL. Such a header usually fits in
-/// the value pointer.
+/// The highest flags byte (the first byte of a row) for which the row's header holds only a version and possibly a TTL.
+/// Such a header usually fits in the value pointer, so reading it needs no access to the value log.
 const SHORT_HEADER_FLAGS_MAX: u8 = 1;
 
 /// How much of a row a prefetch must load.
@@ -48,7 +48,8 @@ impl Prefetcher {
         if table != Table::Stage && self.0.header_count > Some(0) {
             self.0.btree_table(Table::Headers).prefetch(keys.clone())?;
         }
-        // A row with a newer header is read in full, so prefetch its data row too.
+        // After a cache miss on a separately stored header, the read also needs the row's value, so prefetch from the
+        // data table too.
         let table = if table == Table::Headers { Table::Data } else { table };
         keys.retain(|key| table != Table::Data || self.0.deferred.find(&Key::new(key)).is_none());
         // A single key needs no batched prefetch: the lookup below is the cheapest way to load one leaf.
@@ -115,8 +116,8 @@ impl Prefetcher {
         self.prefetch_values(&pointers)
     }
 
-    /// Prefetches the pages that [`View::flagged_keys`](super::View::flagged_keys) reads for this range, and the
-    /// headers of the rows that it finds.
+    /// Prefetches the pages that [`View::flagged_keys`](super::View::flagged_keys) reads to find the rows with a lock
+    /// or a TTL in this range, and the headers of those rows.
     pub fn prefetch_flagged(&self, (start, end): (&[u8], &[u8]), rows_max: usize) -> Result<(), EngineError> {
         if !end.is_empty() && start >= end {
             return Ok(());

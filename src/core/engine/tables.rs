@@ -25,7 +25,8 @@ pub enum Table {
     Data,
     /// The node's own records, such as the format version, its identity and peer addresses.
     Meta,
-    /// Updated headers of long rows in `Data`, in the full layout. Internal to the engine, see `engine::headers`.
+    /// Headers of long `Data` rows that were updated without rewriting the value, such as by a lock or a new TTL.
+    /// Internal to the engine, see `engine::headers`.
     #[doc(hidden)]
     Headers,
 }

@@ -71,8 +71,8 @@ impl View {
         GapFinder::new(&self.0.gaps, &self.0.tables, order, range)
     }
 
-    /// Splits a range of [`Table::Data`] around the known [gaps](super::gaps), and returns the start and end of each
-    /// remaining part in `order`.
+    /// Splits a range of [`Table::Data`] around the known [gaps](super::gaps) (ranges of deleted keys), and returns the
+    /// start and end of each remaining part in `order`.
     pub(crate) fn ranges_outside_gaps<'a>(
         &'a self,
         order: Order,
@@ -107,8 +107,8 @@ impl View {
         self.get_raw(table, key)
     }
 
-    /// Returns the row combined with its newer header, or `None` if it has no such header. See
-    /// [`headers::read_with_header`].
+    /// Returns the row of `key` with its header replaced by the update in [`Table::Headers`], or `None` if that table
+    /// has no update for the key. See [`headers::read_with_header`].
     fn get_with_header<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data {
             headers::read_with_header(key, |table, key| self.get_raw(table, key))
@@ -117,7 +117,7 @@ impl View {
         }
     }
 
-    /// Returns the row as it is stored in its table, ignoring any newer header.
+    /// Returns the row as it is stored in `table`, without applying a header update from [`Table::Headers`].
     #[inline]
     pub(super) fn get_raw<T: FromStored>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         match layers::find(&self.0.layers, table, key) {
@@ -132,8 +132,8 @@ impl View {
     }
 
     /// Finds the next keys of [`Table::Data`] in `start..end` whose rows are flagged: their first byte is nonzero, as
-    /// with a lock or a TTL. Examines about `rows_max` rows. In the full layout, a complete index saves it from reading
-    /// unflagged rows from the disk.
+    /// with a lock or a TTL. Examines about `rows_max` rows. If the file has a complete index of flagged rows, no other
+    /// rows are read from the disk.
     pub fn flagged_keys(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<FlaggedKeys, EngineError> {
         let mut found = FlaggedKeys::new(end, rows_max);
         for layer in &self.0.layers {
@@ -215,7 +215,8 @@ impl View {
         Ok(self.with_headers(table, self.scan_raw(order, table, start, end)?))
     }
 
-    /// Combines each of the stored `rows` with its newer header, if it has one, and counts it in [`rows_scanned`].
+    /// Applies the header updates from [`Table::Headers`] to the stored `rows`, and counts each row in
+    /// [`rows_scanned`].
     fn with_headers<T: FromStored, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>>(
         &self,
         table: Table,

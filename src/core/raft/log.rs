@@ -1,7 +1,7 @@
 //! The raft log and hard state of a group, stored as rows in the engine.
 //!
 //! Memory holds the terms of all entries, and the entries that are not applied yet. When raft-rs needs older entries
-//! for a lagging follower, it gets `LogTemporarilyUnavailable`, and the next turn reads them from disk.
+//! for a lagging follower, it gets `LogTemporarilyUnavailable`, and the next ready cycle reads them from disk.
 //!
 //! Invariants:
 //! - entries are contiguous from `truncated + 1`, and `unapplied_entries` holds a suffix of them;
@@ -452,8 +452,8 @@ impl Storage for Log {
         Ok(self.last())
     }
 
-    /// Returns an empty placeholder snapshot. The next turn fills in the message from its view, which is at least as
-    /// recent.
+    /// Returns an empty placeholder snapshot. The next ready cycle fills in the message from its view, which is at
+    /// least as recent.
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let metadata = SnapshotMetadata {
             index: self.truncated,

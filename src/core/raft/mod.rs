@@ -74,8 +74,8 @@ pub trait Machine: Sized + Send + 'static {
         unreachable!("only a state machine with a value log has corrupt values")
     }
 
-    /// Returns the shard whose key range the encoded command would add to this machine, as a merge does. The group
-    /// applies such a command only after [`Group::grant_claim`].
+    /// Returns the shard whose key range the encoded command would take over, as a merge does. The group applies such a
+    /// command only after the store has confirmed with [`Group::grant_claim`] that the range is free.
     fn claimed_shard(&self, _command: &[u8]) -> Option<Shard> {
         None
     }
@@ -145,14 +145,15 @@ pub trait Machine: Sized + Send + 'static {
 /// a large row, and an entry is applied atomically, so the size of the commands alone does not bound the work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowAccess {
-    /// The command replaces or removes the row, so all such commands of an entry together read at most the machine's
-    /// data once.
+    /// The command overwrites or deletes the row. The commands of one entry therefore read each existing row at most
+    /// once.
     Replaces,
     /// The command may leave the row unchanged, so the next command may read the same row again.
     Reads,
-    /// The command may copy the old value into the batch or its result, where it stays in memory until the turn ends.
+    /// The command may copy the old value into the batch or its result, where it stays in memory until the ready cycle
+    /// ends.
     Copies,
-    /// The command carries the rows of another machine. It gets an entry of its own, which may exceed
+    /// The command carries the rows of another shard's state machine. It gets a log entry of its own, which may exceed
     /// `max-entry-bytes`.
     Imports,
 }
@@ -233,7 +234,7 @@ pub struct GroupConfig {
     /// The number of idle ticks after which a group quiesces. Zero disables quiescence.
     pub quiesce_after_ticks: u64,
     /// Whether a leader broadcasts each new commit index immediately. Otherwise followers learn it from the next append
-    /// or heartbeat, which saves them one turn per write.
+    /// or heartbeat, which saves them one ready cycle per write.
     pub broadcasts_commit: bool,
     /// The duration of one tick.
     pub tick: Duration,

@@ -69,7 +69,8 @@ impl Proposals {
     }
 }
 
-/// A round of read confirmation that queries the other stores directly, bypassing raft-rs.
+/// One round of confirming the leader for linearizable reads, in which the stores exchange their own messages instead
+/// of running ReadIndex through raft-rs.
 pub(super) struct DirectRound {
     pub number: u64,
     /// The last tick before the round began.
@@ -91,24 +92,26 @@ pub(super) struct Reads {
     confirmed: BTreeMap<u64, (Instant, Vec<Token>)>,
     /// Confirmed reads that are waiting for their rows to be read from disk.
     pub parked: BTreeSet<Token>,
-    /// In-flight direct confirmation rounds, oldest first.
+    /// The in-flight rounds that confirm reads with messages between stores, bypassing raft-rs. Oldest first.
     direct_rounds: Vec<DirectRound>,
     /// Whether reads may be confirmed directly between stores, bypassing raft-rs.
     pub allows_direct: bool,
-    /// Whether direct confirmation has failed for some of the queued reads, so that they need a ReadIndex round.
+    /// Whether confirming some of the queued reads with messages between stores has failed, so that they need a
+    /// ReadIndex round of raft-rs.
     has_fallen_back: bool,
-    /// The sequence number of the most recent round.
+    /// The sequence number of the most recent round of read confirmation.
     pub round_counter: u64,
 }
 
 impl Reads {
-    /// Returns whether the next round may use direct confirmation. It may not while reads depend on a ReadIndex round
-    /// of raft-rs.
+    /// Returns whether the queued reads may be confirmed with messages between stores, bypassing raft-rs. They may not
+    /// while any read depends on a ReadIndex round of raft-rs.
     pub fn can_confirm_directly(&self) -> bool {
         self.allows_direct && !self.has_fallen_back && self.in_flight.values().all(|(_, tokens)| tokens.is_empty())
     }
 
-    /// Starts a direct confirmation round for all queued reads, and returns its sequence number.
+    /// Starts a round that confirms all queued reads with messages between stores, bypassing raft-rs. Returns the
+    /// round's sequence number.
     pub fn start_direct_round(&mut self, start_tick: u64) -> u64 {
         self.round_counter += 1;
         let tokens = std::mem::take(&mut self.queued);
@@ -129,8 +132,8 @@ impl Reads {
         }
     }
 
-    /// Requeues the reads of the direct rounds that match `is_over`, to be confirmed by ReadIndex instead. Returns
-    /// whether any read was requeued.
+    /// Gives up the store-to-store confirmation rounds that match `is_over`, and requeues their reads for a ReadIndex
+    /// round of raft-rs. Returns whether any read was requeued.
     pub fn fall_back(&mut self, mut is_over: impl FnMut(&DirectRound) -> bool) -> bool {
         let before = self.queued.len();
         self.queued.extend(self.direct_rounds.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
@@ -138,14 +141,14 @@ impl Reads {
         self.queued.len() > before
     }
 
-    /// Returns whether any read needs the group to keep ticking. Reads in a direct round do not, and neither do
-    /// confirmed reads whose index is at most `committed`.
+    /// Returns whether any read needs the group to keep ticking. Reads that are being confirmed between stores,
+    /// bypassing raft-rs, do not. Neither do confirmed reads whose read index is at most `committed`.
     pub fn need_ticks(&self, committed: u64) -> bool {
         let lacks_entries = self.confirmed.last_key_value().is_some_and(|(index, _)| *index > committed);
         lacks_entries || !self.queued.is_empty() || self.in_flight.values().any(|(_, tokens)| !tokens.is_empty())
     }
 
-    /// Returns the number of reads in direct confirmation rounds.
+    /// Returns the number of reads that are being confirmed with messages between stores, bypassing raft-rs.
     pub fn direct_read_count(&self) -> usize {
         self.direct_rounds.iter().map(|round| round.tokens.len()).sum()
     }
@@ -158,9 +161,9 @@ impl Reads {
             + self.confirmed.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
     }
 
-    /// Starts a ReadIndex round for all queued reads, and returns its context. The context (replica, incarnation,
-    /// counter) is never reused, because raft-rs matches late responses by context alone. It also encodes the round's
-    /// start time.
+    /// Starts a ReadIndex round for all queued reads, and returns its context. The context consists of the replica id,
+    /// the node's incarnation (which differs after each restart), a counter and the start time. It is never reused,
+    /// because raft-rs matches late responses by context alone.
     pub fn start_round(&mut self, replica: u64, incarnation: u64, now: Instant) -> Vec<u8> {
         (self.round_counter, self.has_fallen_back) = (self.round_counter + 1, false);
         let context = [replica, incarnation, self.round_counter, now.0].map(u64::to_be_bytes).concat();
@@ -181,8 +184,8 @@ impl Reads {
         round.slice(..round.len() - size_of::<u64>())
     }
 
-    /// Decodes the start time of a round from its `context`. Returns `None` unless this replica and incarnation started
-    /// the round.
+    /// Decodes the start time of a ReadIndex round from its `context`. Returns `None` unless this replica started the
+    /// round since its node last restarted, as identified by `incarnation`.
     pub fn round_start_time(replica: u64, incarnation: u64, context: &[u8]) -> Option<Instant> {
         let (words, rest) = context.as_chunks::<8>();
         let words: Vec<_> = words.iter().map(|word| u64::from_be_bytes(*word)).collect();
@@ -219,8 +222,8 @@ impl Reads {
         }
     }
 
-    /// Unparks a read, which becomes ready again once `index` is applied. Does nothing if the read was aborted in the
-    /// meantime.
+    /// Resumes a read that was waiting for its rows to be read from disk. It becomes ready again once `index` is
+    /// applied. Does nothing if the read was aborted in the meantime.
     pub fn resume(&mut self, token: Token, index: u64, now: Instant) {
         if self.parked.remove(&token) {
             self.confirm_one(token, index, now);
@@ -252,7 +255,8 @@ impl Reads {
         self.abort_all_but_direct()
     }
 
-    /// Removes and returns all pending reads, except for those in direct confirmation rounds.
+    /// Removes and returns all pending reads, except for those that are being confirmed between stores, bypassing
+    /// raft-rs.
     pub fn abort_all_but_direct(&mut self) -> Vec<Token> {
         self.has_fallen_back = false;
         let queued = std::mem::take(&mut self.queued).into_iter();

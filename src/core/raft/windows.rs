@@ -14,7 +14,7 @@ use crate::{
 pub(crate) const SEND_WINDOW_MIN: Threshold<u64> = threshold!("window-bytes", 128 << 10);
 /// The largest send window in bytes. A connection's send queue holds more than this.
 const SEND_WINDOW_MAX: u64 = 16 << 20;
-/// Each shard gets at least `SEND_WINDOW_MIN` divided by this value as its share of a window.
+/// However many shards share a send window, each may have at least `SEND_WINDOW_MIN` divided by this value in flight.
 const SHARE_MIN_DIVISOR: u64 = 8;
 
 /// The flow control state for one destination store.
@@ -24,7 +24,7 @@ struct LinkWindow {
     acknowledged_bytes: u64,
     /// The number of followers on that store that lacked entries at the last tick.
     lagging_followers: u64,
-    /// The number of such followers counted so far in the current tick.
+    /// The number of followers on the destination store that were found to lack entries so far in the current tick.
     lagging_this_tick: u64,
 }
 

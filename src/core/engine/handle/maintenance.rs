@@ -51,13 +51,13 @@ impl Engine {
         self.with_tree(|tree| {
             let frozen = self.memtable().frozen();
             if let Some((layers, position)) = frozen.filter(|_| !tree.is_flushing()) {
-                // The segment may hold extra rows, because its limit was raised while the disk had more free space. Cap
-                // the rows that go to the B-tree, since each may need a new page.
+                // The WAL segment may hold more rows than usual, because its row limit was raised while the disk had
+                // more free space. Cap the rows that go to the B-tree, since each may need a new page.
                 let is_too_large = self.memtable().frozen_rows() > 2 * self.0.sizes.segment_rows;
                 tree.begin_flush(&layers, position, if is_too_large { self.0.sizes.segment_rows } else { usize::MAX });
             }
-            // The flush that just finished may have only moved deferred rows or collected garbage, in which case the
-            // full WAL segment is still waiting.
+            // The flush that just finished may have been a background one that only merged sorted runs or collected
+            // garbage. The full WAL segment then still has to be flushed.
             Ok(self.flush_step(tree)? || self.must_flush())
         })
     }
@@ -108,8 +108,9 @@ impl Engine {
         by_bytes.max(in_memory).max(memtable.weighted_rows() as f64 / sizes.segment_rows as f64)
     }
 
-    /// Upgrades this engine's file, located at `path`, to the full layout. Each step is durable on its own, so the next
-    /// call resumes after a power failure. [`Self::build_index_step`] then indexes the existing rows.
+    /// Upgrades this engine's file, located at `path`, to the current format, which adds a value log, a table of row
+    /// headers and an index. Each step is durable on its own, so the next call resumes after a power failure.
+    /// [`Self::build_index_step`] then indexes the existing rows.
     pub fn upgrade_format(&self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
         self.with_tree(|tree| {
             if tree.tables().value_log.is_none() {

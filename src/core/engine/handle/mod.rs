@@ -8,8 +8,8 @@
 //! Invariants:
 //! - a newly opened engine exposes only data that it has synced itself, or that the WAL header marks as durable (test
 //!   `a_record_whose_sync_has_failed_is_written_again`);
-//! - each startup continues the checksum chain with a unique record, so that no stale record of an earlier incarnation
-//!   can validly follow its records (test `records_of_incarnations_that_resume_alike_do_not_mix`).
+//! - each startup continues the checksum chain with a unique record, so that no stale record from before a restart can
+//!   validly follow the new records (test `records_of_incarnations_that_resume_alike_do_not_mix`).
 
 mod commit;
 mod maintenance;
@@ -62,7 +62,8 @@ pub struct Engine(Arc<Inner>);
 struct Inner {
     /// Held while the WAL file is being written.
     wal_write_lock: Mutex<()>,
-    /// The flushed state. This lock is held across disk I/O, during a step of a flush or other work on the files.
+    /// The B-tree and the value log, which hold the flushed rows. This lock is held across disk I/O, during a step of a
+    /// flush or other work on the files.
     tree: Mutex<Tree>,
     /// The WAL. This lock and that of `memtable` are held only briefly, so the store's event loop can take them without
     /// stalling.
@@ -160,7 +161,8 @@ impl Engine {
         if !may_resume(wal, &recovered, sizes, self.has_value_log()) {
             let tree_rows_max = if sizes.checkpoint_on_open { sizes.segment_rows } else { usize::MAX };
             self.checkpoint(wal, recovered.iter().map(|recovered| &recovered.rows), CheckpointReason::Startup { tree_rows_max })?;
-            // The view from before the checkpoint kept the replaced pages in use. One more redb commit frees them.
+            // redb could not free the pages that the checkpoint replaced, because a read transaction was still open.
+            // Incrementing the start count is one more redb commit, which frees them.
             return if sizes.checkpoint_on_open { self.increment_start_count().map(drop) } else { Ok(()) };
         }
         wal.resume(&recovered, &start_marker(self.increment_start_count()?)).map_err(EngineError::disk)?;
@@ -227,7 +229,8 @@ impl Engine {
         self.memtable().view()
     }
 
-    /// Returns whether the file keeps its long values in a value log. A file with the plain layout does not.
+    /// Returns whether the file keeps its long values in a value log. Prophet's file does not, nor does a new file
+    /// before [`Self::upgrade_format`].
     pub fn has_value_log(&self) -> bool {
         self.memtable().tables().value_log.is_some()
     }

@@ -82,15 +82,15 @@ pub fn bytes(layer: &Layer) -> usize {
 }
 
 /// Returns how many user keys count as one row in [`weighted_rows`], before any [growth
-/// factor](crate::engine::reclaim::growth) is applied. `are_deferred` says whether flushes can defer keys in sorted
-/// runs, which requires a value log.
+/// factor](crate::engine::reclaim::growth) is applied. `are_deferred` says whether a flush can keep keys in a sorted
+/// run instead of writing them to the B-tree, which requires a value log.
 pub fn keys_per_row(are_deferred: bool) -> usize {
     if are_deferred { 2 } else { 1 }
 }
 
-/// Returns a weighted count of the rows that a layer changes, as an estimate of the pages that its flush writes. The
-/// short rows of raft groups share pages, and so do appended and truncated log entries, so they weigh less. Every
-/// `keys_per_row` user keys count as one, because a flush that is short of space leaves the rest in its sorted run.
+/// Estimates the number of B-tree pages that flushing `layer` writes, as a weighted count of its rows. Raft state rows
+/// and log entries share pages, so they weigh less than one. `keys_per_row` user keys together weigh one, because a
+/// flush that is short of disk space can leave some of them in a sorted run.
 pub fn weighted_rows(layer: &Layer, keys_per_row: usize) -> usize {
     let per_page = |table: &Table| match table {
         Table::Hard | Table::Group => 4,

@@ -29,7 +29,7 @@ pub struct Memtable {
     frozen: Option<FrozenLayers>,
     /// The size in bytes of the changes in the layers that are not frozen.
     bytes: usize,
-    /// The multiplier on the number of user keys that a WAL segment may hold, see
+    /// The factor by which the limit on user keys per WAL segment is raised for a large data file, see
     /// [`growth`](crate::engine::reclaim::growth).
     growth_factor: usize,
     gaps: Gaps,
@@ -49,7 +49,8 @@ struct FrozenLayers {
 /// A summary of the rows that have not yet reached the B-tree.
 #[derive(Clone, Copy)]
 pub struct Backlog {
-    /// The approximate number of rows in the active WAL segment, plus the deferred rows in the sorted runs.
+    /// The approximate number of rows in the active WAL segment, plus the rows that wait in sorted runs to be merged
+    /// into the B-tree.
     pub rows: u64,
     /// The size in bytes of the rows in the active WAL segment.
     pub bytes: usize,
@@ -125,8 +126,9 @@ impl Memtable {
             .sum()
     }
 
-    /// Sets the multiplier on the user keys per segment. It applies only with a value log, where a flush that is short
-    /// of space can leave keys in its sorted run.
+    /// Sets the factor by which the limit on user keys per WAL segment is raised. The factor applies only to a file
+    /// with a value log, because only there can a flush that is short of disk space leave keys in a sorted run instead
+    /// of writing them to the B-tree.
     pub fn set_growth_factor(&mut self, growth: usize) {
         self.growth_factor = if self.tables.value_log.is_some() { growth } else { 1 };
     }
@@ -137,8 +139,8 @@ impl Memtable {
         self.bytes
     }
 
-    /// Resolves `hints` into WAL references for the next batch. Only raft entries in the active segment can be
-    /// referenced.
+    /// Turns `hints` into references from rows of the next batch to the raft entries that contain their values, so that
+    /// the WAL stores each value only once. Only raft entries in the active WAL segment can be referenced.
     pub fn references(&self, hints: References, changes: &BatchChanges) -> References {
         let layers = self.unfrozen();
         planted!(QuoteOtherSegment, let layers = &self.layers);

@@ -109,9 +109,9 @@ impl OldFile {
     }
 }
 
-/// Reads the WAL, and returns the changes of the batches after `flushed`, the last batch that the redb file contains, and
-/// the position of the last batch. In format 6, the checksum in `flushed` seeds the start of the segment, so the segment
-/// may also contain batches up to `flushed`.
+/// Reads the WAL of format 6. Returns the changes of the batches after `flushed`, the last batch that the redb file
+/// contains, and the position of the last batch in the WAL. In format 6, the checksum chain of the segment starts from
+/// the checksum in `flushed`, even if the segment also contains earlier batches, so those are skipped.
 fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer, WalPosition), EngineError> {
     let error = |reason: &str| EngineError::Disk(format!("{}: {reason}", path.display()));
     let mut bytes = vec![0; WAL_BYTES as usize];

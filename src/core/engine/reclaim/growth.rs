@@ -10,13 +10,14 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The growth factor increases by one for every this many bytes of the data file.
+/// The factor by which a flush may hold more keys increases by one for every this many bytes of the data file.
 const FILE_BYTES_PER_STEP: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
-/// The minimum number of segment bytes per key. This caps growth, so that the per-key memory overhead does not greatly
-/// exceed the size of a segment.
+/// The minimum number of WAL segment bytes per key. This caps the number of keys in a flush, so that their memory
+/// overhead does not greatly exceed the size of a segment.
 const KEY_BYTES_MIN: usize = 64;
-/// The free pages required for each row of a grown segment. A row represents two keys, each of which may split a page,
-/// and two segments may be pending. The rest is a margin for the time until free space is next checked.
+/// The free disk pages that are required per row before the row limit of a WAL segment is raised. One row of that limit
+/// stands for two keys, each of which may split a page, and two segments may be waiting for a flush. The rest is a
+/// margin for the time until free space is next checked.
 const PAGES_PER_ROW: u64 = 16;
 
 /// Returns the multiplier on the number of user keys that a segment may hold. `spare_bytes` is the free disk space

@@ -31,14 +31,13 @@ use crate::{
 
 /// A shrink job garbage-collects the value log extents whose live fraction is at most this.
 const GC_LIVE_RATIO: f64 = 0.75;
-/// The files are shrunk again only after the slack has grown by their size divided by this number.
+/// The files are shrunk again only after their reclaimable space has grown by their size divided by this number.
 const SLACK_GROWTH_DIVISOR: u64 = 16;
 /// A bulk deletion is assumed to be in progress if the live bytes fall by more than one part in this many between two
 /// calls of [`Reclaimer::check_slack`].
 const BULK_DELETE_DIVISOR: u64 = 256;
-/// The number of consecutive calls of [`Reclaimer::check_slack`] without a flush after which an engine counts as
-/// lightly loaded. After as many calls without a change in the number of rows that wait to reach the B-tree, it counts
-/// as idle.
+/// The number of consecutive calls of [`Reclaimer::check_slack`] (about one per second) after which an engine counts as
+/// lightly loaded if no flush has run, and as idle if the number of unmerged rows has not changed.
 const IDLE_CHECKS: u32 = 3;
 /// The number of pending deletions that justifies flushing an idle engine. Scans have to skip them until they reach the
 /// B-tree.
@@ -50,7 +49,8 @@ const SKIPS_PER_FLUSHED_ROW: u64 = 8;
 pub struct EngineParts<'a> {
     pub tree: &'a mut Tree,
     pub backlog: Backlog,
-    /// Counts the deletions of user keys in the backlog. It is a callback because counting is expensive.
+    /// Counts the deletions of user keys that have not reached the B-tree yet. It is a callback because counting is
+    /// expensive.
     pub count_deletions: &'a dyn Fn() -> u64,
     pub scrub_repairs: &'a ScrubRepairs,
     pub health: &'a DiskHealth,
@@ -64,19 +64,20 @@ pub struct Reclaimer {
     /// The lowest slack (reclaimable bytes) seen since the last shrink job. That job left this much behind, so only
     /// slack above it justifies another one.
     slack_floor: u64,
-    /// The number of the last flush, and the number of [slack checks](Self::check_slack) since it changed.
+    /// The sequence number of the last flush, and how many calls of [`Self::check_slack`] have passed without a new
+    /// one.
     last_flush: (u64, u32),
-    /// The number of rows that waited to reach the B-tree at the last [slack check](Self::check_slack), and the number
-    /// of checks since it changed.
+    /// The number of rows that had not reached the B-tree at the last call of [`Self::check_slack`], and how many calls
+    /// have passed since that number changed.
     last_backlog_rows: (u64, u32),
-    /// The size of the live data that the last shrink job was based on. The next [slack check](Self::check_slack) takes
-    /// it to compute `slack_floor`.
+    /// The size of the live data when the last shrink job started. The next call of [`Self::check_slack`] uses it to
+    /// compute how much reclaimable space that job left behind.
     live_at_last_shrink: Option<LiveBytes>,
     /// Whether the last shrink job postponed its rewrite of the file.
     is_rewrite_postponed: bool,
-    /// The size of the live data at the last [slack check](Self::check_slack).
+    /// The size of the live data at the last call of [`Self::check_slack`].
     last_live_bytes: LiveBytes,
-    /// The current multiplier on the user keys per flush, see [`growth`].
+    /// The factor by which the limit on user keys per flush is currently raised, see [`growth`].
     growth_factor: usize,
 }
 
@@ -96,12 +97,12 @@ impl Reclaimer {
         }
     }
 
-    /// Returns the flush [growth factor](growth::factor) computed by the last check.
+    /// Returns the factor by which the limit on user keys per flush is raised, as last computed by [`growth::factor`].
     pub(super) fn growth_factor(&self) -> usize {
         self.growth_factor
     }
 
-    /// Measures the slack, and returns it with the shrink job that is due, if any. Implements
+    /// Measures the slack (reclaimable bytes), and returns it with the shrink job that is due, if any. Implements
     /// [`Engine::check_slack`](super::Engine::check_slack).
     pub(super) fn check_slack(
         &mut self,
@@ -148,15 +149,16 @@ impl Reclaimer {
             None => return Ok((0, None)),
         };
         if pages_before == 0 && is_low_on_space {
-            // After a restart the number of free pages is unknown. A nearly full disk depends on them, so count them.
+            // After a restart the number of free pages in the redb file is unknown. On a nearly full disk they decide
+            // whether the store accepts writes, so count them exactly.
             calibrate_size_ratio(tree, *backlog, live, tree.bytes_used()?)?;
         } else if pages != pages_before {
             // A file whose size has just changed has no free pages: it grows only when it runs out, and a rewrite
             // leaves none.
             calibrate_size_ratio(tree, *backlog, live, pages)?;
         }
-        // Compute the slack floor from the live size that the last shrink job used, so that rows deleted during that
-        // job count as new slack and can trigger another one.
+        // Compute how much reclaimable space the last shrink job left, using the live size from when that job started.
+        // Rows deleted during the job then count as newly reclaimable, and can trigger another job.
         if let Some(earlier) = self.live_at_last_shrink.take() {
             self.slack_floor = DiskUsage::estimate(tree, disk, path, earlier, pages)?.slack;
         }
@@ -166,23 +168,24 @@ impl Reclaimer {
         let is_idle = count_unchanged(&mut self.last_backlog_rows, backlog.rows) == IDLE_CHECKS;
         let shrink_job = |live_share| Some(ShrinkJob::new(live, self.slack_bytes_max, self.reserve, live_share));
         let growth = slack - self.slack_floor;
-        // With less than half of the disk reserve free, the store accepts no log entries, so deletions arrive only in
-        // raft snapshots. A shrink job, whose flush needs space itself, is then worthwhile only if the slack has grown.
+        // The disk is low on space, so shrink whenever it can help. With less than half of the disk reserve free, the
+        // store accepts no log entries, so rows are rarely deleted. A shrink job needs space for its own flush, so it
+        // then runs only if the reclaimable space has grown.
         if is_low_on_space {
             let has_gain = available >= self.reserve / 2
                 || available >= space_needed_for_flush(*backlog, self.reserve) && growth > 0;
             return Ok((slack, shrink_job(LOW_SPACE_GC_LIVE_RATIO).filter(|_| has_gain)));
         }
-        // Check a postponed rewrite separately. The space that it would reclaim is part of `slack_floor`, so it does
-        // not count as growth, and the test below might never fire.
+        // Retry a postponed rewrite as soon as it can no longer wait. The space that it would reclaim is already part
+        // of `slack_floor`, so the check for growth below might never trigger it.
         if self.is_rewrite_postponed && !may_postpone(tree, pages, available, self.reserve) {
             return Ok((slack, shrink_job(GC_LIVE_RATIO)));
         }
         // Detect a bulk deletion: a rewrite during one would copy rows that are about to be deleted.
         let live_before = std::mem::replace(&mut self.last_live_bytes, live).rows;
         let is_falling = live.rows < live_before - live_before / BULK_DELETE_DIVISOR;
-        // Under load, shrink only if over half of the space is slack: regular flushes collect garbage at a third of the
-        // cost.
+        // Under load, shrink only if over half of the space is reclaimable, because regular flushes collect garbage at
+        // a third of the cost of a shrink job.
         if growth > self.slack_bytes_max.max(occupied / SLACK_GROWTH_DIVISOR)
             && (is_lightly_loaded || slack > occupied / 2 && !is_falling)
         {
@@ -194,7 +197,8 @@ impl Reclaimer {
         Ok((slack, is_due.then(ShrinkJob::flush_only)))
     }
 
-    /// Records that a shrink job has finished. The next check measures the slack that it left.
+    /// Records that a shrink job has finished. The next [`Self::check_slack`] measures the reclaimable space that the
+    /// job left.
     pub fn on_shrink_done(&mut self, job: &ShrinkJob) {
         self.live_at_last_shrink = job.collects_garbage().then_some(job.live);
         if job.collects_garbage() {

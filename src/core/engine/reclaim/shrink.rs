@@ -30,9 +30,9 @@ use crate::{
 /// A file is rewritten only if its wasted space exceeds the estimated size of the copy divided by this number.
 const WASTED_SPACE_DIVISOR: u64 = 3;
 
-/// Returns whether the rewrite of a file that occupies `pages` bytes can wait until the files that earlier rewrites
-/// replaced are closed. The disk must keep room for the copy while the file grows. Its free space must also stay well
-/// above 1.25 times the reserve, below which a store drops its long-lived views.
+/// Returns whether the rewrite of a file that occupies `pages` bytes can wait until views have released the files that
+/// earlier rewrites replaced. It can only while the disk has ample space: enough for the copy even if the file grows,
+/// and well above 1.25 times the reserve, below which the store would drop its long-lived views.
 pub(super) fn may_postpone(tree: &Tree, pages: u64, available: u64, reserve: u64) -> bool {
     tree.bytes_of_old_files() > 0 && available / 2 > reserve.saturating_add(pages)
 }
@@ -58,7 +58,7 @@ enum ShrinkStep {
     CollectGarbage {
         /// The last flush that had started when the job began.
         flush_at_start: FlushNumber,
-        /// The last flush whose deferred rows must reach the B-tree before the job can proceed.
+        /// The job proceeds only once the sorted runs of this flush and all earlier ones are merged into the B-tree.
         awaited_flush: FlushNumber,
     },
     Rewrite,
@@ -82,7 +82,7 @@ impl ShrinkJob {
         }
     }
 
-    /// Creates a job that only moves all unflushed and deferred rows into the B-tree.
+    /// Creates a job that only moves all rows from the memtable and the sorted runs into the B-tree.
     pub(super) fn flush_only() -> ShrinkJob {
         ShrinkJob { gc_live_ratio: None, ..ShrinkJob::new(LiveBytes::default(), 0, 0, 0.0) }
     }
@@ -188,8 +188,9 @@ impl ShrinkJob {
         let before = occupied_bytes(disk, path)?;
         let available = disk.space(parent_dir(path)).map_err(EngineError::disk)?.available;
         if !tree.is_rewriting() {
-            // With less than five eighths of its reserve free, a store rejects writes however much slack it has. Only a
-            // rewrite can resolve that, so it may use all space except what a flush needs.
+            // With less than five eighths of its disk reserve free, a store rejects writes even if its file has many
+            // free pages. Only a rewrite returns those pages to the disk, so the copy may then use all free space
+            // except what a flush needs.
             let kept = if available < self.reserve / 8 * 5 { flush_bytes } else { self.reserve / 2 };
             let rows = live_tree_bytes(tree, self.live)?;
             let needed = FILE_TO_ROW_BYTES_RATIO * rows;

@@ -21,8 +21,8 @@ const FLUSH_PAGES_MIN: u64 = 32;
 /// When the disk is low on space, value log extents whose live fraction is at most this are garbage-collected.
 pub const LOW_SPACE_GC_LIVE_RATIO: f64 = 0.9375;
 
-/// The size of the live data, as reported by the engine's owner. The owner knows of deletions long before they are
-/// flushed.
+/// The size of the live data, as reported by the store that uses the engine. The store knows of deletions long before
+/// they are flushed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LiveBytes {
     /// The total size in bytes of the keys and values in [`crate::engine::Table::Data`].
@@ -31,7 +31,7 @@ pub struct LiveBytes {
     pub logs: u64,
 }
 
-/// The disk space that an engine's files occupy, and how much of it is reclaimable slack, in bytes.
+/// The disk space that an engine's files occupy, and how much of it can be reclaimed, in bytes.
 pub struct DiskUsage {
     pub occupied: u64,
     pub slack: u64,
@@ -49,7 +49,7 @@ impl DiskUsage {
         let live_pages = (live_tree_bytes(tree, live)? as f64 * tree.size_ratio()) as u64;
         let long =
             if tree.tables().value_log.is_some() { occupied_bytes(disk, &value_log::value_log_path(path))? } else { 0 };
-        // Garbage collection skips extents that are almost fully live, so their garbage does not count as slack.
+        // Garbage collection skips extents that are almost fully live, so their garbage does not count as reclaimable.
         let live_long =
             tree.extents().bytes().0.min((live_value_log_bytes(tree, live) as f64 / LOW_SPACE_GC_LIVE_RATIO) as u64);
         let old_files = tree.bytes_of_old_files();
@@ -58,8 +58,8 @@ impl DiskUsage {
     }
 }
 
-/// Estimates the live bytes in the value log. Extents do not yet count the values of deferred rows, so those are added
-/// separately.
+/// Estimates the live bytes in the value log. An extent counts only the values that the B-tree points to, so the values
+/// of rows that still wait in sorted runs are added separately.
 fn live_value_log_bytes(tree: &Tree, live: LiveBytes) -> u64 {
     let (all, counted) = tree.extents().bytes();
     all.min(counted + tree.bytes_pinned_by_deferred()).min(live.rows)

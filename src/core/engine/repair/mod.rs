@@ -33,7 +33,8 @@ pub struct CorruptValue {
     /// The key that the value belongs to.
     pub key: Bytes,
     pointer: ValuePointer,
-    /// The summary of the row combined with its newer header, if it has one.
+    /// The summary (prefix, length and hash) of the row with its header update from [`Table::Headers`] applied, if it
+    /// has such an update.
     summary_with_header: Option<ValueSummary>,
 }
 
@@ -60,7 +61,8 @@ impl CorruptValue {
         self.pointer.summary()
     }
 
-    /// Returns the summary of the row as a command sees it, that is, with its newer header if it has one.
+    /// Returns the summary (prefix, length and hash) of the row as a read sees it, that is, with any header update from
+    /// [`Table::Headers`] applied.
     pub(crate) fn visible_summary(&self) -> ValueSummary {
         self.summary_with_header.unwrap_or_else(|| self.summary())
     }

@@ -46,7 +46,8 @@ impl BlockCheck {
     }
 }
 
-/// The repair work that a scrub requests. Each variant includes the work of the previous one.
+/// The repair work that a scrub requests: nothing, a flush of the WAL, or a flush followed by a rewrite of the redb
+/// file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ScrubRepair {
     None,

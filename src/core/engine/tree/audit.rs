@@ -12,7 +12,8 @@ use crate::engine::{
 };
 
 impl Tree {
-    /// Panics if the extents, their live bytes, the deferred rows or the index do not match the files.
+    /// Panics if the value log extents, their live bytes, the sorted runs or the index in memory do not match the
+    /// files.
     pub fn audit(&self) -> Result<(), EngineError> {
         if self.is_flushing() || self.tables.value_log.is_none() {
             return Ok(());

@@ -27,25 +27,29 @@ use crate::{
     types::{KeyRange, Order},
 };
 
-/// Maximum number of page reads that [`PageLoader::prefetch`] has in flight. The page cache must retain these pages
-/// until the prefetch repeats its lookups to descend to the next B-tree level.
+/// Maximum number of page reads that [`PageLoader::prefetch`] has in flight. The limit keeps these pages from being
+/// evicted from the page cache before the prefetch uses them to descend to the next B-tree level.
 const CONCURRENT_PAGE_READS: usize = 128;
 /// Maximum number of times that a prefetch waits for one group of pages: once per level of the B-tree, plus a margin
 /// for reads that complete out of order.
 const PREFETCH_ROUNDS_MAX: usize = 8;
-/// The number of lookups in cached leaves that count as one leaf of read-ahead. Such a lookup advances by only one row.
+/// The number of lookups in cached leaves that use up as much of the read-ahead budget as one uncached leaf. A lookup
+/// in a cached leaf advances by only one row, instead of by a whole leaf.
 const LOOKUPS_PER_LEAF: usize = 32;
-/// Minimum read-ahead in leaves for which a scan uses wide reads. A shorter scan would waste most of a wide read.
+/// Minimum read-ahead, in leaves, at which a scan reads a whole window of adjacent pages per disk read. A shorter scan
+/// would waste most of that window.
 const WIDE_READ_LEAVES_MIN: usize = 8;
-/// Read-ahead with wide reads stops after this many consecutive cached leaves.
+/// A read-ahead that loads whole windows of adjacent pages stops after this many consecutive leaves were already
+/// cached.
 const CACHED_LEAVES_MAX: usize = 2;
 
 thread_local! {
     static ON_MISS: Cell<OnMiss> = const { Cell::new(OnMiss::Wait) };
-    /// The direction in which a lookup through [`PageLoader`] records the neighbouring key in [`NEAREST_KEY`].
+    /// Whether a lookup through [`PageLoader`] records the nearest greater (ascending) or the nearest smaller
+    /// (descending) key in [`NEAREST_KEY`].
     static BOUND_DIRECTION: Cell<Order> = const { Cell::new(Order::Ascending) };
-    /// The nearest stored key in the direction [`BOUND_DIRECTION`] that the last lookup compared with. An equal key
-    /// counts as greater.
+    /// Of the stored keys that the last B-tree lookup compared its key with, the nearest one in the direction
+    /// [`BOUND_DIRECTION`]. An equal key counts as greater.
     static NEAREST_KEY: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
 }
 
@@ -128,7 +132,8 @@ impl redb::Value for RecordingKey {
 impl redb::Key for RecordingKey {
     fn compare(wanted: &[u8], stored: &[u8]) -> Ordering {
         let order = wanted.cmp(stored);
-        // A search only narrows its range, so the last key compared on this side is the nearest.
+        // A B-tree search only narrows its range, so the last key that it compares in the wanted direction is the
+        // nearest.
         if order.is_le() == (BOUND_DIRECTION.get() == Order::Ascending) {
             NEAREST_KEY.with_borrow_mut(|bound| stored.clone_into(bound.get_or_insert_default()));
         }
@@ -176,7 +181,8 @@ impl PageLoader {
             probe!(Engine, is_cold && key != order.start_position(range), "a scan has several leaves under way");
             lookups_left = lookups_left.saturating_sub(if is_cold { LOOKUPS_PER_LEAF } else { 1 });
             cached = if is_cold { 0 } else { cached + 1 };
-            // Stop if a wide read has already loaded the next leaves, because each of their rows would cost a lookup.
+            // Stop if an earlier multi-page read has already loaded the next leaves, because stepping through cached
+            // leaves costs one lookup per row.
             if on_miss == OnMiss::ReadWide && cached > CACHED_LEAVES_MAX * LOOKUPS_PER_LEAF {
                 break;
             }
@@ -208,8 +214,9 @@ impl PageLoader {
                 }
                 rest = &rest[same_page..];
             }
-            // Block only on the last read, since the others were started earlier. Their keys stay in the list, because
-            // the missing page may have been a branch rather than the leaf.
+            // Wait only for the last page read, since the earlier ones have probably finished by then. Look up the
+            // other keys again in the next round, because their uncached page may have been a branch rather than the
+            // leaf.
             let Some(last) = cold.pop() else { break };
             let waited = self.0.get(last).map(drop);
             NEAREST_KEY.take();

@@ -24,13 +24,13 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The first and last key of a contiguous part of a [`Slice`], the deferred rows that one flush moves into the B-tree.
-/// A slice that wraps around the end of the key space has two spans.
+/// The first and last key of a contiguous part of a [`Slice`], the rows that one flush merges from the sorted runs into
+/// the B-tree. A slice that wraps around the end of the key space has two spans.
 pub type Span = (Key, Key);
 
 /// The value length that marks a deletion.
 const DELETED_LENGTH: u32 = u32::MAX;
-/// The interval in rows between fence keys, which form a sparse index over the sorted deferred rows. A search starts
+/// The interval in rows between fence keys, which form a sparse index over the rows in the sorted runs. A search starts
 /// with the fence keys, which are few enough to stay in the CPU cache.
 const FENCE_ROWS: Threshold<usize> = threshold!("fence-rows", 32);
 
@@ -118,7 +118,7 @@ impl Run {
     }
 }
 
-/// The location of a deferred row: its run, and its byte offset in that run.
+/// The location of a row that is not yet merged into the B-tree: its sorted run, and its byte offset in that run.
 #[derive(Clone, Copy)]
 #[repr(C, packed)]
 struct Slot {
@@ -138,32 +138,33 @@ impl Slot {
 /// All rows that are flushed but not yet merged into the B-tree, sorted by key.
 #[derive(Default)]
 pub struct DeferredRows {
-    /// All sorted runs (one per flush), starting with the one that holds the oldest deferred row. They also contain
-    /// rows that have since been merged into the B-tree or overwritten.
+    /// All sorted runs (one per flush), starting with the oldest that still has a row to merge into the B-tree. They
+    /// also contain rows that have since been merged or overwritten.
     runs: Vec<Arc<Run>>,
     /// The number of the first run in `runs`. Runs are numbered consecutively, starting from zero at each startup.
     first_run: u32,
     slots: Vec<Slot>,
-    /// The key of every [`FENCE_ROWS`]-th slot, for binary search.
+    /// A sparse index for binary search: the key of every [`FENCE_ROWS`]-th entry of `slots`.
     fences: Vec<Key>,
     /// The total encoded size in bytes of the rows in `slots`.
     bytes: usize,
-    /// The flush that wrote the oldest deferred row, or `None` if no row is deferred.
+    /// The flush that wrote the oldest row that is not yet merged into the B-tree, or `None` if all are merged.
     pub oldest_flush: Option<FlushNumber>,
-    /// The flush that started the current round, that is, the current sweep over the key space.
+    /// The flush that started the current sweep over the key space. A sweep merges all rows that were in the sorted
+    /// runs when it began into the B-tree.
     pub round_start: FlushNumber,
 }
 
-/// The adjacent deferred rows that one flush moves into the B-tree.
+/// The adjacent rows that one flush merges from the sorted runs into the B-tree.
 pub struct Slice {
     pub rows: Vec<(Key, Option<Bytes>)>,
     pub spans: Vec<Span>,
 }
 
 impl DeferredRows {
-    /// Rebuilds the deferred rows from `runs`, which must be ordered oldest first. Keeps the newest row of each key,
-    /// unless one of the `slices` has already moved it into the B-tree. Each slice is given with the number of its
-    /// flush.
+    /// Rebuilds the set of unmerged rows from the sorted `runs`, which must be ordered oldest first. Keeps the newest
+    /// row of each key, unless it was already merged into the B-tree. `slices` lists the key spans that were merged,
+    /// each with the flush that did so.
     pub fn from_runs(runs: Vec<Run>, slices: &[(FlushNumber, Span)], round_start: FlushNumber) -> DeferredRows {
         let mut all =
             DeferredRows { runs: runs.into_iter().map(Arc::new).collect(), round_start, ..DeferredRows::default() };
@@ -188,7 +189,7 @@ impl DeferredRows {
         all.with_slots(slots)
     }
 
-    /// Installs `slots` as the deferred rows, and drops the runs that precede the oldest of them.
+    /// Installs `slots` as the locations of the unmerged rows, and drops the oldest runs to which no slot points.
     fn with_slots(mut self, mut slots: Vec<Slot>) -> DeferredRows {
         slots.shrink_to_fit();
         self.fences = slots.iter().step_by(FENCE_ROWS.get()).map(|slot| Key::new(self.row_at(*slot).key)).collect();
@@ -223,8 +224,8 @@ impl DeferredRows {
         self.runs.iter().flat_map(move |run| run.keys_from(first).take_while(move |key| *key <= last))
     }
 
-    /// Returns the memory in bytes used by the slots and fence keys. Unlike the runs, these are rebuilt by each flush,
-    /// so old views do not share them with the current state.
+    /// Returns the memory in bytes of the index over the sorted runs (`slots` and `fences`). Each flush rebuilds this
+    /// index, so an old view keeps its own copy, whereas it shares the runs.
     pub fn bytes_of_slots(&self) -> usize {
         size_of_val(&self.slots[..]) + size_of_val(&self.fences[..])
     }
@@ -246,7 +247,7 @@ impl DeferredRows {
         DeferredRow::decode(&mut &self.run_of(slot).bytes[slot.offset as usize..]).expect("a slot points to a complete row")
     }
 
-    /// Returns the range of slots, between two fence keys, in which `key` would be found.
+    /// Returns the range of indices in `slots` in which `key` would be found, according to the sparse index `fences`.
     fn fence_range(&self, key: &Key) -> Range<usize> {
         let from = self.fences.partition_point(|fence| fence <= key).saturating_sub(1) * FENCE_ROWS.get();
         from..self.len().min(from + FENCE_ROWS.get())
@@ -269,9 +270,9 @@ impl DeferredRows {
         candidates.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
     }
 
-    /// Adds the rows of `run`, and removes the next slice. The slice has the fraction `share` of all rows, bounded by
-    /// `rows_min` and `rows_max`. It starts at the next row of the current round, and wraps around the end of the key space.
-    /// Returns the remaining rows and the slice.
+    /// Adds the rows of `run`, and takes out the next slice: the adjacent rows that this flush merges into the B-tree.
+    /// The slice has the fraction `share` of all rows, bounded by `rows_min` and `rows_max`. It continues the current
+    /// sweep over the key space, and wraps around at its end. Returns the remaining rows and the slice.
     pub fn add_run_and_take_slice(
         &self,
         run: Arc<Run>,
@@ -338,8 +339,8 @@ mod tests {
     use super::*;
     use crate::types::Rng;
 
-    /// Simulates a series of flushes with keys from `draw`. Returns the mean number of rows that a slice writes to a
-    /// page of 64 keys, and the maximum number of flushes for which a row stays deferred.
+    /// Simulates a series of flushes with keys from `draw`. Returns the mean number of rows that a flush merges into
+    /// each page of 64 keys that it touches, and the maximum number of flushes for which a row stays unmerged.
     fn simulate_flushes(mut draw: impl FnMut(u64) -> u64) -> (usize, u64) {
         let mut deferred = DeferredRows::default();
         let mut rows = 0;

@@ -15,26 +15,28 @@ use crate::{
     types::KeyRange,
 };
 
-/// The number of consecutive rows that are classified together as dense or scattered.
+/// The number of consecutive rows of a flush that are classified together as dense (adjacent in the B-tree, and so
+/// written directly) or scattered (kept in a sorted run).
 const DENSE_STRETCH_ROWS: Threshold<usize> = threshold!("dense-rows", 256);
-/// The number of leading rows that are sampled to classify a stretch. Checking all of them would make a deletion read
-/// every row one more time.
+/// The number of rows at the start of a group that are sampled to decide whether the whole group is adjacent in the
+/// B-tree. Checking all of them would make a bulk deletion read every row one more time.
 const SAMPLE_ROWS: usize = 16;
-/// The number of unchanged B-tree rows that may lie within a dense stretch, in addition to one for each existing row
-/// that the stretch changes.
+/// The number of unchanged B-tree rows that may lie between the rows of a flush for these to still count as adjacent,
+/// in addition to one for each existing row that the flush changes there.
 const UNCHANGED_ROWS_MAX: usize = 4;
 
-/// Returns, for each of these sorted rows of [`Table::Data`], whether it is dense and should go directly into the
-/// B-tree. `before` is the state before the flush.
+/// Returns, for each of these sorted rows of [`Table::Data`], whether it is dense: adjacent to other changed rows, so
+/// that it should go directly into the B-tree instead of a sorted run. `before` is the state before the flush.
 pub fn find(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineError> {
     let length = DENSE_STRETCH_ROWS.get();
     let mut are_dense = vec![false; rows.len()];
-    // Prefetch only the first leaf of each stretch, which is enough to recognise scattered rows.
+    // Prefetch only the first leaf of each group of rows, which is enough to recognise that the rows are scattered over
+    // the B-tree.
     before.btree_table(Table::Data).prefetch(rows.chunks_exact(length).map(|stretch| &stretch[0].1[..]).collect())?;
     let mut follows_dense = false;
     for (stretch, are_dense) in rows.chunks(length).zip(are_dense.chunks_mut(length)) {
-        // A short final stretch can be dense if the previous one was. Deferring the last few rows of a bulk load would
-        // split a full leaf later.
+        // A short final group of rows may also go directly into the B-tree if the previous group did. Keeping the last
+        // few rows of a bulk load in a sorted run would split a full leaf later.
         follows_dense =
             (stretch.len() == length || follows_dense) && is_dense(&stretch[..stretch.len().min(SAMPLE_ROWS)], before)?;
         if !follows_dense {

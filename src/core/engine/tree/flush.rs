@@ -52,14 +52,14 @@ const INLINE_VALUE_DIVISOR: usize = 1024;
 /// A flush garbage-collects the value log extents whose live fraction is at most this. A higher value saves space, but
 /// costs more writes.
 const GC_LIVE_RATIO: f64 = 0.375;
-/// The target ratio of keys in the B-tree to [deferred](super::deferred) keys. At this ratio, the deferred rows that a
-/// flush moves into the B-tree number more than ten per page. Deferring more rows would save writes, but would delay
-/// the discovery that their old values are garbage.
+/// The target ratio of keys in the B-tree to [deferred](super::deferred) keys, which wait in sorted runs. At this
+/// ratio, a flush merges more than ten rows into each page that it touches. Deferring more rows would save writes, but
+/// their old values would be recognised as garbage later.
 const KEYS_PER_DEFERRED: f64 = 6.0;
-/// The number of flushes whose rows may be deferred, however small the B-tree is.
+/// However small the B-tree is, the sorted runs may hold the rows of this many flushes before they are merged.
 const DEFERRED_FLUSHES_MIN: f64 = 3.0;
-/// Limit on the value log space that deferred rows may pin: this many WAL segments, plus half of the live bytes. Beyond
-/// it, each flush moves more deferred rows into the B-tree.
+/// Limit on the value log space that rows in the sorted runs may keep from being freed: this many WAL segments, plus
+/// half of the live bytes. Beyond it, each flush merges more of those rows into the B-tree.
 const PINNED_SEGMENTS_MAX: u64 = 8;
 /// The approximate ratio of the file size to the size of redb's allocator state, which every durable commit writes.
 const ALLOCATOR_STATE_DIVISOR: u64 = 8192;
@@ -72,8 +72,8 @@ pub struct Flush {
     /// The rows to write, sorted by table and key. Writing the value log replaces each value with the form that redb
     /// stores.
     rows: Vec<Row>,
-    /// Whether each row is [`dense`], set before the rows are written to redb. Rows beyond the end of this list are not
-    /// dense.
+    /// Whether each row is [`dense`], that is, adjacent to other changed rows so that it bypasses the sorted run. Set
+    /// before the rows are written to redb. Rows beyond the end of this list are not dense.
     are_dense: Vec<bool>,
     /// The index in `rows` at which the next step starts.
     next_row: usize,
@@ -82,10 +82,10 @@ pub struct Flush {
     wal_position: Option<WalPosition>,
     /// The offset and length of each extent to garbage-collect.
     gc_extents: Vec<(u64, u64)>,
-    /// Minimum number of deferred rows to move into the B-tree.
+    /// Minimum number of rows that this flush merges from the sorted runs into the B-tree.
     pub(super) slice_rows_min: usize,
-    /// Maximum number of rows to write to redb, each of which may need a new page. The flush moves fewer deferred rows
-    /// into the B-tree to stay within it.
+    /// Maximum number of rows to write to redb, each of which may need a new page. To stay within it, the flush merges
+    /// fewer rows from the sorted runs.
     pub(super) tree_rows_max: usize,
     /// A rough upper bound on the bytes of the pages that this flush has replaced so far.
     replaced_bytes: usize,
@@ -99,8 +99,8 @@ enum FlushPhase {
     CollectGarbage(usize),
     /// Writing long values to a new extent. Holds the extent's offset, and the end of what has been written.
     WriteValues(u64, u64),
-    /// Writing rows to redb. Holds the sorted run of the rows that this flush defers, the key spans of the deferred
-    /// rows that it moves into the B-tree, and the rows that remain deferred afterwards.
+    /// Writing rows to redb. Holds the new sorted run of this flush, the key spans of the rows that it merges from the
+    /// runs into the B-tree, and the rows that remain unmerged afterwards.
     WriteTree(Arc<Run>, Vec<Span>, Arc<DeferredRows>),
 }
 
@@ -124,8 +124,8 @@ impl Flush {
         };
         tree.last_flush = tree.last_flush.next();
         let segment_bytes = tree.sizes.segment_bytes;
-        // Move more deferred rows into the B-tree if they pin too much of the value log. A flush with few keys would
-        // otherwise move only a few rows, however long its values are.
+        // Merge more rows from the sorted runs into the B-tree if they keep too much of the value log from being freed.
+        // A flush with few keys would otherwise merge only a few rows, however long its values are.
         let pinned_bytes_max = PINNED_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.bytes().1 / 2;
         let pins_too_much = tree.bytes_pinned_by_deferred() > pinned_bytes_max;
         planted!(DeferForLong, let pins_too_much = false);
@@ -151,7 +151,7 @@ impl Flush {
         flush
     }
 
-    /// Returns whether this flush writes a WAL segment, as opposed to only deferred rows and relocated values.
+    /// Returns whether this flush writes a WAL segment, as opposed to only merging sorted runs or relocating values.
     pub fn has_batches(&self) -> bool {
         self.wal_position.is_some()
     }
@@ -227,7 +227,8 @@ impl Flush {
                 if end > offset {
                     tree.extents.add(offset..end, self.number, tree.retired.next_version());
                 }
-                // Subtract the memory that old views pin: a backup may hold a view, and its runs, for hours.
+                // Subtract the memory of the sorted runs that only old views keep alive, because a backup may hold a
+                // view for hours.
                 let bytes_left = tree
                     .sizes
                     .deferred_bytes
@@ -306,14 +307,14 @@ impl Flush {
         Ok(end)
     }
 
-    /// Moves the user keys of this flush into a new run, and takes a slice of deferred rows to write instead. The slice
-    /// is sized so that the deferred rows converge on their limit: a fixed fraction of the B-tree, and at most
-    /// `bytes_max` bytes of runs.
+    /// Moves the user keys of this flush into a new sorted run, and instead takes a range of adjacent rows out of all
+    /// runs to write to the B-tree. That range is sized so that the runs converge on their limit: a fixed fraction of
+    /// the keys in the B-tree, and at most `bytes_max` bytes.
     fn defer_user_keys(&mut self, bytes_max: usize) -> Result<(), EngineError> {
         let keys =
             self.rows.partition_point(|row| row.0 < Table::Data)..self.rows.partition_point(|row| row.0 <= Table::Data);
-        // A flush that is short of space treats no rows as dense, because it cannot afford a copy of every page that
-        // they change.
+        // A flush that is short of disk space puts even adjacent rows into the sorted run, because writing them to the
+        // B-tree would need a copy of every page that they change.
         let are_dense = match self.tree_rows_max {
             usize::MAX => dense::find(&self.rows[keys.clone()], &self.base_tables)?,
             _ => vec![false; keys.len()],
@@ -322,11 +323,11 @@ impl Flush {
         let rows = scattered.map(|((_, key, value), _)| (&key[..], value.as_deref()));
         let run = Arc::new(Run::new(self.number, rows));
         let by_rows = keys.len() as f64 * KEYS_PER_DEFERRED / self.base_tables.keys_in_tree()?.max(1) as f64;
-        // The factor is two because a run stays in memory until the slices have swept the whole key space, while a row
-        // waits only half that long on average.
+        // Multiply by two because a sorted run stays in memory for a whole sweep of the key space, while its average
+        // row is merged into the B-tree after half of one.
         let mut by_bytes = 2.0 * run.encoded().len() as f64 / bytes_max as f64;
-        // If most writes overwrite deferred rows, a sweep of the key space takes longer than estimated and the runs
-        // exceed their limit. Double the slice to catch up.
+        // If most writes overwrite rows that are still in the sorted runs, a sweep of the key space takes longer than
+        // estimated, and the runs exceed their memory limit. Merge twice as many rows to catch up.
         if self.base_tables.deferred.bytes_of_runs() > bytes_max {
             by_bytes *= 2.0;
         }

@@ -25,7 +25,7 @@ use crate::{
 pub struct FlushedTables {
     rows: Vec<Arc<TreeTable>>,
     pub deferred: Arc<DeferredRows>,
-    /// The value log, or `None` in the plain layout.
+    /// The value log, or `None` if the file stores all values in the B-tree.
     pub value_log: Option<Arc<ValueLog>>,
     /// The number of rows in [`Table::Headers`], or `None` if the file does not have that table.
     pub header_count: Option<u64>,
@@ -119,12 +119,12 @@ impl FlushedTables {
         }))
     }
 
-    /// Returns the number of user keys in the B-tree, not counting deferred rows.
+    /// Returns the number of user keys in the B-tree, not counting rows that still wait in the sorted runs.
     pub fn keys_in_tree(&self) -> Result<u64, EngineError> {
         self.btree_table(Table::Data).len()
     }
 
-    /// Returns the raw B-tree table, which excludes deferred rows and does not resolve value pointers.
+    /// Returns the raw B-tree table, which lacks the rows in the sorted runs and does not resolve value pointers.
     pub fn btree_table(&self, table: Table) -> &Arc<TreeTable> {
         &self.rows[table as usize]
     }
@@ -179,8 +179,8 @@ impl FlushedTables {
         self.value_log.as_ref().expect("a file with value pointers has a value log")
     }
 
-    /// Returns the user row of `key` that has this [hash](crate::engine::row_hash). Checks both the deferred row and
-    /// the older row that it shadows in the B-tree.
+    /// Returns the user row of `key` that has this [hash](crate::engine::row_hash). Checks both the row in the sorted
+    /// runs and the older row in the B-tree that it overwrites.
     pub fn find_by_hash(&self, key: &Key, hash: u64) -> Result<Option<Bytes>, EngineError> {
         let in_tree = self.btree_table(Table::Data).get(key)?;
         let deferred = self.deferred.find(key).and_then(|row| row.value);

@@ -19,13 +19,14 @@ use crate::engine::{
     value_log::StoredValue,
 };
 
-/// The redb table that holds the keys of the flagged rows, with empty values.
+/// The redb table that holds the keys of the rows with a lock, a TTL or a write id. Its values are empty.
 pub const INDEX: Definition = TableDefinition::new("flagged");
 /// The redb table that holds the key at which the initial index build continues. It is empty once the index is
 /// complete.
 pub const UNINDEXED: TableDefinition<(), &[u8]> = TableDefinition::new("unindexed");
 
-/// Returns whether a row with this prefix belongs in the index, which is the case if its first byte is nonzero.
+/// Returns whether a row belongs in the index of rows with a lock, a TTL or a write id, which is the case if its first
+/// byte is nonzero. `row` may be only a prefix.
 pub fn is_flagged(row: &[u8]) -> bool {
     row.first().is_some_and(|kind| *kind != 0)
 }
@@ -47,7 +48,7 @@ pub struct Index {
 }
 
 impl Index {
-    /// Opens the index. Returns `None` if the file has none, as in the plain layout.
+    /// Opens the index of rows with locks and TTLs. Returns `None` if the file has no such index.
     pub fn open(transaction: &Arc<ReadTransaction>) -> Result<Option<Index>, EngineError> {
         let Some(keys) = TreeTable::open(transaction, INDEX, Table::Data)? else { return Ok(None) };
         let next =
@@ -163,8 +164,8 @@ impl FlaggedKeys {
         Ok(())
     }
 
-    /// Examines the `nth` row of a source. Returns false if the source has reached its row limit, in which case the
-    /// page ends before `key`.
+    /// Examines the `nth` row of one source, such as a memtable layer or the index. Returns false if that source has
+    /// reached its row limit, in which case this page of results ends before `key`.
     fn examine_row(&mut self, nth: usize, key: &[u8], is_flagged: bool) -> bool {
         if nth == self.rows_max {
             self.keys.split_off(key);

@@ -63,12 +63,13 @@ const REWRITE_STEPS_PER_SEGMENT: usize = 16;
 /// Each step of the initial index build reads the segment size divided by this number.
 const INDEX_STEPS_PER_SEGMENT: usize = 4;
 
-// The intermediate formats between the plain and the full layout. A file from an older release may have any of them.
+// The intermediate format versions, which add the value log, the table of row headers and the index one at a time. A
+// file from an older release may have any of them.
 const VALUES_FORMAT: u64 = 12;
 const HEADERS_FORMAT: u64 = 13;
 const INDEX_FORMAT: u64 = 14;
-/// At startup, the sorted runs of deferred rows are loaded into memory up to this multiple of
-/// [`EngineOptions::deferred_bytes`], because flushes may overshoot that limit.
+/// At startup, the sorted runs (flushed rows not yet merged into the B-tree) are loaded into memory up to this multiple
+/// of [`EngineOptions::deferred_bytes`], because flushes may overshoot that limit.
 const STARTUP_RUN_MEMORY_FACTOR: Threshold<usize> = threshold!("runs-at-start", 2);
 
 /// The engine's data files, and any flush or rewrite that is in progress on them.
@@ -103,15 +104,15 @@ pub enum CheckpointReason {
 
 /// The result of one step of a flush.
 pub struct FlushProgress {
-    /// Whether the flush writes a WAL segment, as opposed to only deferred rows or relocated values.
+    /// Whether the flush writes a WAL segment, as opposed to only merging sorted runs or relocating values.
     pub has_batches: bool,
     /// The progress of the flush from 0 to 1, or `None` if this was the last step.
     pub fraction_done: Option<f64>,
 }
 
 impl Tree {
-    /// Opens the parts of the tree that the plain layout has. [`Self::open_value_log`] adds the value log and the
-    /// deferred rows.
+    /// Opens only the B-tree, which files of every format have. [`Self::open_value_log`] then adds the value log and
+    /// the sorted runs, if the file has them.
     pub fn open_plain(database: Database, sizes: EngineOptions, health: Arc<DiskHealth>) -> Result<Tree, EngineError> {
         Ok(Tree {
             tables: FlushedTables::open(&database, Arc::default(), None)?,
@@ -129,7 +130,7 @@ impl Tree {
         })
     }
 
-    /// Opens the value log and loads the deferred rows of the redb file at `path`, which must have a value log.
+    /// Opens the value log and loads the sorted runs of the redb file at `path`, which must have a value log.
     pub fn open_value_log(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
         let path = value_log::value_log_path(path);
         let error = |reason: &str| EngineError::Disk(format!("{}: {reason}", path.display()));
@@ -147,8 +148,8 @@ impl Tree {
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.extents = extents;
         self.retired.add_gaps(gaps);
-        // If the disk is low on space, load all runs regardless of the memory limit: moving their rows into the B-tree
-        // could fail permanently, and more memory is easier to come by.
+        // `checkpoint_on_open` means that the disk is low on space. Then load all sorted runs regardless of the memory
+        // limit: merging them into the B-tree could fail at every start, and memory is easier to add than disk space.
         let bytes_max = if self.sizes.checkpoint_on_open {
             usize::MAX
         } else {
@@ -201,7 +202,7 @@ impl Tree {
         self.retired.retire_version(&std::mem::replace(&mut self.tables, tables), extents);
     }
 
-    /// Reopens the flushed tables so that they reflect redb's last commit. The deferred rows stay the same.
+    /// Reopens the flushed tables so that they reflect redb's last commit. The sorted runs stay the same.
     fn reopen_tables(&mut self) -> Result<(), EngineError> {
         assert!(!self.is_flushing(), "cannot reopen the tables during a flush");
         let tables = FlushedTables::open(&self.database, self.tables.deferred.clone(), self.tables.value_log.clone())?;
@@ -216,7 +217,7 @@ impl Tree {
         self.reopen_tables().map(|()| start)
     }
 
-    /// Adds a value log to this tree's file, which is located at `path` and has the plain layout.
+    /// Adds a value log to this tree's file, which is located at `path` and does not have one yet.
     pub fn add_value_log(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
         // Abandon any rewrite or flush in progress. They restart in the new format.
         self.rewrite = None;
@@ -296,8 +297,8 @@ impl Tree {
         self.flush.as_ref().map(Flush::progress)
     }
 
-    /// Starts a flush of `layers`, which must be ordered oldest first. `position` is the WAL position of their last batch.
-    /// At most `tree_rows_max` rows are written to the B-tree.
+    /// Starts a flush of `layers`, which must be ordered oldest first. `position` is the WAL position of their last
+    /// batch. At most `tree_rows_max` rows are written to the B-tree.
     pub fn begin_flush(&mut self, layers: &[Arc<Layer>], position: WalPosition, tree_rows_max: usize) {
         assert!(!self.is_flushing(), "a flush is already in progress");
         let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(position));
@@ -306,7 +307,7 @@ impl Tree {
         self.flush = Some(flush);
     }
 
-    /// Starts a flush that only moves deferred rows into the B-tree.
+    /// Starts a flush that writes no WAL segment, and only merges rows from the sorted runs into the B-tree.
     pub fn begin_moving_deferred(&mut self) {
         self.flush = Some(self.flush_without_batches());
     }
@@ -375,7 +376,8 @@ impl Tree {
         &self.extents
     }
 
-    /// Returns the total size in bytes of the extents that cannot be freed because deferred rows may point into them.
+    /// Returns the total size in bytes of the value log extents that cannot be freed yet, because rows in the sorted
+    /// runs may point into them.
     pub fn bytes_pinned_by_deferred(&self) -> u64 {
         self.tables.deferred.oldest_flush.map_or(0, |oldest| self.extents.bytes_since(oldest))
     }

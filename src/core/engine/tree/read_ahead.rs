@@ -31,8 +31,8 @@ const BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
 /// Maximum gap in bytes between two values that are read together. Reading such a gap is cheaper than another system
 /// call.
 const GAP_BYTES_MAX: u64 = 4 << 10;
-/// Minimum number of bytes that a long scan reads ahead at an uncached value. The page cache must retain this much of
-/// each extent.
+/// Minimum number of bytes of the value log that a long scan reads ahead at an uncached value. It is small because a
+/// scan alternates between extents, and the page cache must retain this much of each.
 const WINDOW_BYTES: u64 = 32 << 10;
 
 /// A value that is already in memory, or a pointer to one that has yet to be read from the value log.
@@ -116,7 +116,8 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
             return Ok(());
         }
         self.next_window_rows = (2 * self.next_window_rows).clamp(ROWS_MAX, COLD_ROWS_MAX);
-        // A long scan reads ahead further, because the values of its later rows follow these in the same extents.
+        // A long scan reads ahead further, because the values of its later rows are stored right after the values that
+        // it reads now.
         let bytes_min = if self.next_window_rows == COLD_ROWS_MAX { WINDOW_BYTES } else { 0 };
         for run in &cold_runs {
             let start = run[0].0.offset;

@@ -71,8 +71,8 @@ impl Retired {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Returns the memory in bytes that old views pin for deferred rows, in addition to what `current`, the current
-    /// deferred rows, use.
+    /// Returns the memory in bytes that only old views keep alive for sorted runs and their indexes. `current` is the
+    /// latest state, whose runs are not counted.
     pub fn bytes_of_deferred(&self, current: &DeferredRows) -> usize {
         let mut runs = BTreeMap::new();
         let mut slots = 0;

@@ -94,7 +94,8 @@ impl Rewrite {
     }
 }
 
-/// Copies the engine's internal tables: the WAL position, the startup count, the extents, the slices and the runs.
+/// Copies the engine's internal tables: the WAL position, the startup count, the value log extents, and the sorted runs
+/// with their merge progress.
 fn copy_internal_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
     // The headers and the index were written along with the rows. Create their tables in case they are empty.
     let names = Vec::from_iter(from.list_tables().map_err(EngineError::disk)?.map(|table| table.name().to_owned()));

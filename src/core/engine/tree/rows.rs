@@ -152,9 +152,9 @@ fn remove_adjacent_rows(tree_table: &mut WritableTable, rows: &[Row], on_written
 }
 
 /// Writes rows like [`write_rows`], and updates the live bytes in `extents`. `before` is the state of the file before
-/// the current flush. redb would block on each uncached leaf in turn, so the leaves of many rows are first prefetched
-/// concurrently. Rows marked in `are_dense` skip the prefetch, because their commands have just read the few leaves
-/// involved.
+/// the current flush. redb would read uncached leaves one at a time, so the leaves of many rows are first prefetched
+/// concurrently. Rows marked in `are_dense` are adjacent and skip the prefetch, because applying their commands has
+/// just read the few leaves involved.
 pub fn write_rows_prefetched(
     transaction: &WriteTransaction,
     (rows, are_dense): (&[Row], &[bool]),

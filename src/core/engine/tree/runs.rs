@@ -29,10 +29,11 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The redb table that holds the runs in chunks, keyed by flush number and chunk number.
+/// The redb table that holds the sorted runs in chunks, keyed by flush number and chunk number.
 pub const RUNS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
-/// The redb table that maps each flush number to the flush that started the current sweep over the deferred rows
-/// ([`DeferredRows::round_start`]), and to the key spans of the deferred rows that it moved into the B-tree.
+/// The redb table that records how far the sorted runs have been merged into the B-tree. It maps each flush number to
+/// the flush that started the current sweep over the key space ([`DeferredRows::round_start`]), and to the key spans
+/// that the flush merged.
 pub const SLICES: TableDefinition<u64, (u64, Vec<SpanKeys>)> = TableDefinition::new("slices");
 
 type SpanKeys = (&'static [u8], &'static [u8]);
@@ -51,7 +52,8 @@ pub fn last_flush(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Er
     Ok(FlushNumber(transaction.open_table(RUNS)?.last()?.map_or(0, |(key, _)| key.value().0)))
 }
 
-/// Loads the deferred rows of a file. Returns `None` if its runs exceed `bytes_max` bytes.
+/// Loads the rows that wait in the file's sorted runs to be merged into the B-tree. Returns `None` if the runs exceed
+/// `bytes_max` bytes.
 pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Option<DeferredRows>, redb::Error> {
     let (table, mut encoded, mut flushes_with_slice) = (transaction.open_table(RUNS)?, BTreeMap::<_, Vec<u8>>::new(), Vec::new());
     for chunk in table.iter()? {
@@ -81,8 +83,8 @@ fn truncated_run_error() -> redb::Error {
     redb::Error::Corrupted("a sorted run is truncated in the middle of a row".into())
 }
 
-/// Returns the rows of `runs` that are still deferred: those not overwritten by a later run, and not moved into the
-/// B-tree by the slice of one of the `sliced` flushes.
+/// Returns the rows of `runs` that still have to be merged into the B-tree: those that no later run overwrites, and
+/// that none of the `flushes_with_slice` has merged according to [`SLICES`].
 pub fn still_deferred(
     transaction: &ReadTransaction,
     runs: Vec<Run>,
@@ -173,8 +175,8 @@ impl RunMerger {
     }
 }
 
-/// Saves the sorted run of `flush`, and the key spans of its slice (the deferred rows that it moves into the B-tree).
-/// Must be called in the transaction that finishes writing those rows.
+/// Saves the sorted run of `flush`, and the key spans of its slice (the rows that it merges from the runs into the
+/// B-tree). Must be called in the transaction that finishes writing those rows.
 pub fn save(
     FlushNumber(flush): FlushNumber,
     run: &Run,
@@ -193,7 +195,7 @@ pub fn save(
     Ok(())
 }
 
-/// Removes the runs and slices of all flushes before `flush`.
+/// Removes the sorted runs of all flushes before `flush`, and the records of the key spans that those flushes merged.
 pub fn remove_before(FlushNumber(flush): FlushNumber, transaction: &WriteTransaction) -> Result<(), redb::Error> {
     let mut runs = transaction.open_table(RUNS)?;
     let mut slices = transaction.open_table(SLICES)?;

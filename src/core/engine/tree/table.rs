@@ -31,9 +31,10 @@ type Guard = OwnedAccessGuard<&'static [u8]>;
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 pub struct TreeTable {
-    /// The open redb table, or `None` if it has a single long row and is reopened for each read. redb keeps the root
-    /// page of an open table in memory, outside its cache. It splits any other leaf that outgrows a page, so only such
-    /// a root can be large. An 8 MB raft entry would otherwise pin 16 MB in every version that a view holds.
+    /// The open redb table, or `None` if the table consists of a single long row, in which case it is reopened for each
+    /// read. redb keeps the root page of an open table in memory, outside its cache, and that page is large only if it
+    /// holds a single long row. An 8 MB raft entry would otherwise pin 16 MB for every version of the tables that a
+    /// view holds.
     rows: Option<Rows>,
     /// The logical table that determines the blocking mode of reads, and that cache misses report.
     logical_table: Table,

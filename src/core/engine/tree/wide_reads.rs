@@ -5,7 +5,8 @@ use std::{collections::VecDeque, ops::Range};
 
 use crate::probe::probe;
 
-/// The size of a wide read in bytes. Wide reads are aligned to this size, so that they do not overlap.
+/// The size in bytes of the window that a sequential scan reads instead of a single page. Windows are aligned to this
+/// size, so that they do not overlap.
 const WINDOW_BYTES: u64 = 128 << 10;
 /// Maximum distance in bytes at which a page counts as adjacent to an earlier read. Some distance is allowed because
 /// branch pages lie between the leaves.

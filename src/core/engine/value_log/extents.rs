@@ -34,7 +34,8 @@ struct Extent {
     bytes: u64,
     /// The total size in bytes of the records that redb points to.
     live_bytes: u64,
-    /// The flush that wrote this extent, or the later flush that relocated its live values.
+    /// The flush that wrote this extent, or the later flush that garbage-collected it by copying its live values
+    /// elsewhere.
     flush: FlushNumber,
     /// The first version of the tree that can contain pointers into this extent.
     first_version: TreeVersion,
@@ -66,10 +67,14 @@ impl Extents {
             extents
                 .used
                 .insert(offset, Extent { bytes, live_bytes, flush: FlushNumber(flush), first_version: TreeVersion(0) });
-            extents.free.extend((end < offset).then(|| (end, offset - end)));
+            if end < offset {
+                extents.free.insert(end, offset - end);
+            }
             end = offset + round_up_to_blocks(bytes);
         }
-        extents.free.extend((end < length).then(|| (end, length - end)));
+        if end < length {
+            extents.free.insert(end, length - end);
+        }
         let gaps = extents.free.keys().copied().collect();
         Ok((extents, gaps))
     }
@@ -159,8 +164,9 @@ impl Extents {
         sparse.into_iter().map(|(offset, extent)| (*offset, extent.bytes)).take_while(fits).collect()
     }
 
-    /// Records that `flush` has relocated the live values of this extent. They still count as live here while their new
-    /// pointers are deferred, so this keeps other flushes from collecting the extent again, even after a restart.
+    /// Records that `flush` has copied the live values of the extent at `offset` elsewhere. The values still count as
+    /// live in the old extent until their new pointers are merged into the B-tree, so this record keeps other flushes
+    /// from collecting the extent again, even after a restart.
     pub fn set_collected(&mut self, offset: u64, flush: FlushNumber) {
         if let Some(extent) = self.used.get_mut(&offset) {
             extent.flush = flush;

@@ -14,7 +14,7 @@
 //! Invariants:
 //! - batch numbers are consecutive, and a checkpoint also takes one (asserted);
 //! - each checksum is seeded with the previous one, across segments, checkpoints and restarts, and redb stores the
-//!   checksum of its last batch. So a stale record from an earlier use of a segment, or from an earlier incarnation,
+//!   checksum of its last batch. So a stale record from an earlier use of a segment, or from before a restart,
 //!   never becomes valid again (test `records_of_incarnations_that_begin_alike_do_not_mix`);
 //! - a segment is reused only after its batches are durable in redb (asserted in `memtable/mod.rs`);
 //! - a synced record is present when the file is reopened. If it is missing, the file is corrupt and the open fails
@@ -145,8 +145,8 @@ impl WalFile {
         Ok(decode_header(&bytes).is_some_and(|number| number > 0))
     }
 
-    /// Opens the WAL at `path`, and returns it with the batches after `flushed`, the position up to which redb has them.
-    /// The caller must checkpoint those batches or call [`Self::resume`] before it appends anything.
+    /// Opens the WAL at `path`, and returns it with the batches after `flushed`, the position up to which redb has
+    /// them. The caller must checkpoint those batches or call [`Self::resume`] before it appends anything.
     pub fn open(
         disk: &dyn Disk,
         path: &Path,

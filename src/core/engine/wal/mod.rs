@@ -1,5 +1,5 @@
-//! The write-ahead log (WAL). [`file`](mod@file) manages its file, a [`record`] encodes one batch, and [`references`] avoid
-//! storing a long value in it twice.
+//! The write-ahead log (WAL). [`file`](mod@file) manages its file, a [`record`] encodes one batch, and [`references`]
+//! avoid storing a long value in it twice.
 
 pub mod file;
 pub mod record;

@@ -27,8 +27,8 @@ const MATCH_SUFFIX_BYTES: usize = 8;
 /// and the position in the entry at which the value ends.
 pub type References = Vec<(usize, EntryPosition)>;
 
-/// Resolves hints into exact references, sorted by row index. A hint points to the end of the command that wrote a row,
-/// and is dropped if the value is not found there.
+/// Resolves hints into exact references from rows to the raft entries that contain their values, sorted by row index. A
+/// hint points to the end of the command that wrote a row, and is dropped if the row's value is not found there.
 pub fn resolve_hints<'a>(
     mut hints: References,
     changes: &'a BatchChanges,

@@ -26,9 +26,9 @@ impl<M: Machine> Group<M> {
             let savepoint = batch.savepoint();
             let outcomes = out.outcomes.len();
             let trace_event_count = out.trace_events.len();
-            // Block on the disk if the entry cannot be deferred. The grant of a claimed key range and the retry after a
-            // corrupt value are valid for one attempt only, and a recovery from quorum loss applies its whole log in
-            // one turn.
+            // Block on the disk instead of deferring the entry after a cache miss, if there will be no second attempt.
+            // The store's permission to take over a merged key range, and the retry after a corrupt value, are valid
+            // for one attempt only. A recovery from quorum loss must apply its whole log in one ready cycle.
             let must_block = is_granted || stall.is_some() || self.has_left;
             let mode = if must_block { BlockingMode::Blocking } else { self.apply_queue.blocking_mode() };
             let applied = mode.run(|| {
@@ -63,14 +63,14 @@ impl<M: Machine> Group<M> {
         Ok(true)
     }
 
-    /// Defers committed entries to the group's next turn, that is, the next call of [`Self::ready`].
+    /// Defers committed entries to the next call of [`Self::ready`].
     #[cold]
     fn defer_entries(&mut self, entries: Vec<Entry>) {
         self.apply_queue.defer(entries, self.config.compact_bytes.min(APPLY_BYTES_MAX.get()));
     }
 
-    /// Applies one entry, unless it [claims](Machine::claimed_shard) another shard's key range, as a merge does, and
-    /// the store has not granted that claim.
+    /// Applies one entry. An entry that [takes over](Machine::claimed_shard) another shard's key range, as a merge
+    /// does, is left unapplied unless `is_granted` says that the store has confirmed the range to be free.
     fn apply_entry(
         &mut self,
         entry: &Entry,
@@ -90,7 +90,8 @@ impl<M: Machine> Group<M> {
             self.apply_queue.wait_for_range_claim(claim);
             return Ok(());
         }
-        // Leave the proposals registered until the whole entry is applied, because it may still stall.
+        // Leave the proposals registered until the whole entry is applied, because a later command of the entry may
+        // still hit an uncached row or a corrupt value, and roll the entry back.
         let mut tokens = self.proposals.tokens_at(entry.index, entry.term).iter().copied();
         let shard = self.shard;
         let replica = self.apply_state.replica;
@@ -118,7 +119,8 @@ impl<M: Machine> Group<M> {
                     range,
                 });
             }
-            // Skip format 6: its values all have the same version, so the simulator's model cannot track their changes.
+            // Report no row changes for commands of data format 6: their values all have the same version, so the
+            // simulator's model cannot track them.
             let mut steps = BTreeMap::new();
             for change in machine.take_changes().filter(|_| self.has_observer && !is_format6) {
                 let step = *steps.entry(change.key.clone()).and_modify(|step| *step += 1).or_insert(0);
@@ -135,8 +137,8 @@ impl<M: Machine> Group<M> {
             out.outcomes.extend(tokens.next().map(|token| (token, Outcome::Applied(reply))));
         }
         self.proposals.finish_entry(entry.index, entry.term, &mut out.outcomes);
-        // Do not count the entry's own size against the turn's budget for reading rows, so that a follower applies
-        // plain writes as fast as it receives them.
+        // Do not count the entry's own size against the ready cycle's budget for reading rows, so that a follower
+        // applies plain writes as fast as it receives them.
         let extra_bytes = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
         self.apply_queue.count_row_reads(extra_bytes);
         if machine.take_has_timestamp() {

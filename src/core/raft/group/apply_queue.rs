@@ -1,6 +1,7 @@
-//! The queue of committed entries that are not applied yet. Entries wait when the turn (one call of `Group::ready`) has
-//! used up its budget for reading rows, or when the next entry [claims](crate::raft::Machine::claimed_shard) a key
-//! range, needs an [uncached row](super::cold), or needs a [corrupt value](super::stall).
+//! The queue of committed entries that are not applied yet. Entries wait when the ready cycle (one call of
+//! `Group::ready`) has used up its budget for reading rows, or when the next entry
+//! [claims](crate::raft::Machine::claimed_shard) a key range, needs an [uncached row](super::cold), or needs a [corrupt
+//! value](super::stall).
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
@@ -18,17 +19,17 @@ const CACHE_MISSES_MAX: u8 = 3;
 const PREFETCH_WINDOW_MAX: usize = 1024;
 
 pub(super) struct ApplyQueue {
-    /// The entries to apply: those deferred by the last turn, followed by those committed since.
+    /// The entries to apply: those deferred by the last ready cycle, followed by those committed since.
     entries: Vec<Entry>,
-    /// The remaining bytes of existing rows that this turn's entries may read, in addition to their own size.
+    /// The remaining bytes of existing rows that this ready cycle's entries may read, in addition to their own size.
     row_bytes_left: u64,
-    /// Whether the last turn deferred so many entries that a follower must stop accepting new ones.
+    /// Whether the last ready cycle deferred so many entries that a follower must stop accepting new ones.
     has_backlog: bool,
     /// The shard whose key range the next entry would take over, as in a merge, until the store confirms that the range
     /// is free.
     range_claim: Option<Box<Shard>>,
     /// Whether the store has confirmed that the key range which the next entry takes over is free. Valid for the
-    /// group's next turn only.
+    /// group's next ready cycle only.
     is_range_claim_granted: bool,
     stall: Option<Box<CorruptValueStall>>,
     /// Whether entries that need uncached rows are deferred while the store prefetches them. Otherwise applying blocks
@@ -62,13 +63,14 @@ enum RowPrefetch {
 /// The state of a replica that cannot apply its next committed entry, because the value of `key` is corrupt.
 pub(super) struct CorruptValueStall {
     key: Bytes,
-    /// Whether the group's next turn retries the entry that needs the corrupt value.
+    /// Whether the group's next ready cycle retries the entry that needs the corrupt value.
     may_retry: bool,
     /// Whether the replica is waiting for a snapshot instead of a repaired value. Its log must then not grow, or no
     /// snapshot would cover it.
     needs_snapshot: bool,
-    /// Whether the replica keeps appending despite a backlog, because the deletion of a lost value comes later in the
-    /// leader's log.
+    /// Whether the replica keeps appending despite a backlog of unapplied entries. It must if all copies of a value are
+    /// lost, because the command that deletes that key comes later in the leader's log and may need this replica for a
+    /// quorum.
     awaits_deletion: bool,
     /// Whether the next attempt must first remove the corrupt row.
     must_discard: bool,
@@ -107,19 +109,20 @@ impl ApplyQueue {
         if self.entries.is_empty() { self.entries = entries } else { self.entries.extend(entries) }
     }
 
-    /// Returns whether a turn could apply an entry.
+    /// Returns whether a ready cycle could apply an entry.
     #[inline]
     pub fn has_work(&self) -> bool {
         !self.entries.is_empty() && !self.waits_for_store()
     }
 
-    /// Returns whether the next entry is waiting for the store to grant a claim, prefetch rows or repair a value.
+    /// Returns whether the next entry is waiting for the store to free a key range for a merge, prefetch rows or repair
+    /// a value.
     #[inline]
     fn waits_for_store(&self) -> bool {
         self.range_claim.is_some() || self.is_cold() || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
     }
 
-    /// Returns whether this turn must stop applying entries.
+    /// Returns whether this ready cycle must stop applying entries.
     #[inline]
     pub fn is_blocked(&self) -> bool {
         self.row_bytes_left == 0 || self.waits_for_store()
@@ -136,15 +139,16 @@ impl ApplyQueue {
         std::mem::take(&mut self.entries)
     }
 
-    /// Starts a turn of the group, and returns whether the store has granted the key range that the first entry
-    /// [claims](crate::raft::Machine::claimed_shard). A grant is valid for one turn only.
+    /// Starts a ready cycle of the group. Returns whether the store has confirmed that the key range which the first
+    /// entry [takes over](crate::raft::Machine::claimed_shard) in a merge is free. That confirmation is valid for one
+    /// ready cycle only.
     #[inline]
     pub fn begin_turn(&mut self) -> bool {
         self.has_backlog = false;
         std::mem::take(&mut self.is_range_claim_granted)
     }
 
-    /// Defers `entries` to the next turn. They count as a backlog if they exceed `backlog_bytes`.
+    /// Defers `entries` to the next ready cycle. They count as a backlog if they exceed `backlog_bytes`.
     #[cold]
     pub fn defer(&mut self, entries: Vec<Entry>, backlog_bytes: u64) {
         assert!(self.entries.is_empty(), "entries are applied in order");
@@ -262,7 +266,7 @@ impl ApplyQueue {
     }
 }
 
-/// Claims on key ranges.
+/// Entries that take over the key range of another shard, as a merge does.
 impl ApplyQueue {
     #[inline]
     pub fn range_claim(&self) -> Option<&Shard> {
@@ -278,7 +282,8 @@ impl ApplyQueue {
     }
 }
 
-/// Stalls on corrupt values. The setters do nothing unless the queue is stalled.
+/// Entries that cannot be applied because they need a corrupt value. The setters do nothing unless the queue is stalled
+/// at such an entry.
 impl ApplyQueue {
     /// Stalls the queue because the current entry needs the corrupt value of `key`. `earlier` is the previous stall, if
     /// this attempt was a retry.
@@ -290,7 +295,7 @@ impl ApplyQueue {
         self.stall = Some(Box::new(stall));
     }
 
-    /// Clears and returns the stall, so that the entry can be retried.
+    /// Clears and returns the record of the corrupt value that blocks the next entry, so that the entry can be retried.
     #[inline]
     pub fn take_stall(&mut self) -> Option<Box<CorruptValueStall>> {
         self.stall.take()

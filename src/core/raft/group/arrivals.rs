@@ -22,8 +22,9 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Returns the earliest time known to be after the proposal of the given entry. Returns `None` if there is no such
-    /// record, for example if the replica had the entry before it was opened.
+    /// Returns the time at which the append that carried the given entry arrived, which is an upper bound on when the
+    /// entry was proposed. Returns `None` if that time is unknown, for example if the replica had the entry before it
+    /// was opened.
     pub fn arrival_time(&self, index: u64, term: u64) -> Option<Instant> {
         if index < self.first_received_index {
             return None;

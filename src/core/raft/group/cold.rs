@@ -25,7 +25,7 @@ impl<M: Machine> Group<M> {
         self.apply_queue.enable_cold_deferral();
     }
 
-    /// Takes the cache miss that deferred the next entry in this turn. Also returns the payloads of the upcoming
+    /// Takes the cache miss that deferred the next entry in this ready cycle. Also returns the payloads of the upcoming
     /// entries, so that their rows can be prefetched too.
     #[inline]
     pub(crate) fn take_cache_miss(&mut self) -> Option<(Box<CacheMiss>, Vec<Bytes>)> {
@@ -39,7 +39,7 @@ impl<M: Machine> Group<M> {
         Some((miss, self.apply_queue.entries_to_prefetch().take_while(fits).map(|entry| entry.data.clone()).collect()))
     }
 
-    /// Makes the next turn retry the entry that [`Self::take_cache_miss`] reported.
+    /// Makes the next ready cycle retry the entry that [`Self::take_cache_miss`] reported.
     pub(crate) fn retry_after_prefetch(&mut self, outcome: PrefetchOutcome) {
         self.apply_queue.retry_after_prefetch(outcome);
     }
@@ -62,7 +62,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Takes the cache miss of this turn's read of old log entries, if there was one.
+    /// Takes the cache miss of this ready cycle's read of old log entries, if there was one.
     #[inline]
     pub(crate) fn take_log_miss(&mut self) -> Option<Box<CacheMiss>> {
         if let LogPrefetch::Reading(_, miss) = &mut self.log_prefetch { miss.take() } else { None }
@@ -75,20 +75,21 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Parks a read that [`Self::ready`] has just returned, while its rows are read from disk. It stays parked until
-    /// [`Self::resume_read`] or a role change. Returns false on a candidate, which can hold a [local
-    /// read](Self::read_applied) but does not return parked reads during an election.
+    /// Parks a read that [`Self::ready`] has just returned, while its rows are read from disk. The read stays parked
+    /// until [`Self::resume_read`] or a role change. Returns false, and does not park the read, on a candidate: it can
+    /// serve [stale reads](Self::read_applied), but must have no pending reads during an election.
     pub(crate) fn park_read(&mut self, token: Token) -> bool {
         matches!(self.raft.state, StateRole::Leader | StateRole::Follower) && self.reads.parked.insert(token)
     }
 
-    /// Removes a parked read. Returns false if the read was already aborted.
+    /// Removes a read that was waiting for its rows to be read from disk. Returns false if the read was already
+    /// aborted.
     pub(crate) fn drop_read(&mut self, token: Token) -> bool {
         self.reads.parked.remove(&token)
     }
 
-    /// Makes a later turn return a parked read again. Its read index is already applied, so reading from any later view
-    /// is still linearizable.
+    /// Makes a later ready cycle return a read that was waiting for its rows to be read from disk. Its read index is
+    /// already applied, so serving it from any later state is still linearizable.
     pub(crate) fn resume_read(&mut self, token: Token) {
         let index = self.apply_state.applied;
         let now = self.now();

@@ -22,8 +22,9 @@ impl<M: Machine> Group<M> {
         let applied = applied_in_view.min(self.apply_state.applied);
         let mut to = self.compaction_limit(applied, 1);
         if self.is_leader() {
-            // A follower that lags beyond this window gets a snapshot, unless it is catching up. A follower whose match
-            // index is below the log may in fact need only retained entries, so assume that it does.
+            // Retain entries for the followers within this window, and for those that are catching up. Any other
+            // follower gets a snapshot. A match index below the start of the log may only be out of date, so assume
+            // that such a follower needs no compacted entries.
             let window = self.compaction_limit(applied, LEADER_RETENTION_FACTOR);
             let is_waited_for = |(id, progress): &(&u64, &raft::Progress)| {
                 progress.matched.max(log.truncated()) >= window || self.is_catching_up(**id, progress)
@@ -39,8 +40,8 @@ impl<M: Machine> Group<M> {
         let keep = self.config.compact_threshold.max(1);
         let is_long = log.bytes() > self.config.compact_bytes.min(budget);
         let is_due = to >= log.truncated() + if is_long { 1 } else { keep };
-        // A turn that applies entries writes the apply state anyway, so it is cheap to remove even a single entry that
-        // no replica needs.
+        // A ready cycle that applies entries writes the apply state anyway, so it is cheap to remove even a single
+        // entry that no replica needs.
         let unneeded = self
             .fully_replicated_index()
             .min(applied)

@@ -13,12 +13,12 @@ use crate::{
     wire::{ConfirmStep, Confirmation},
 };
 
-/// The number of ticks after which a direct confirmation round without a response times out.
+/// The number of ticks after which a request to confirm reads between stores, bypassing raft-rs, times out.
 const DIRECT_ROUND_TIMEOUT_TICKS: u64 = 2;
 
 impl<M: Machine> Group<M> {
-    /// Enables direct read confirmation with [`Confirmation`] messages. Stores respond to these messages, but Prophet's
-    /// members do not.
+    /// Lets reads be confirmed with [`Confirmation`] messages between stores, instead of ReadIndex rounds of raft-rs.
+    /// Only shards enable this, because Prophet's members do not respond to these messages.
     pub(crate) fn allow_direct_reads(&mut self) {
         self.reads.allows_direct = true;
     }
@@ -39,7 +39,8 @@ impl<M: Machine> Group<M> {
         (self.is_leader() && is_steady && !self.is_transferring() && !is_fenced).then_some(raft.raft_log.committed)
     }
 
-    /// Returns whether the queued reads can be confirmed directly, without a ReadIndex round of raft-rs.
+    /// Returns whether the queued reads can be confirmed with messages between stores, without a ReadIndex round of
+    /// raft-rs.
     pub(super) fn can_confirm_directly(&self) -> bool {
         let raft = &self.raft;
         let is_quorum = || {
@@ -56,8 +57,8 @@ impl<M: Machine> Group<M> {
         self.reads.can_confirm_directly() && may_request
     }
 
-    /// Starts a direct confirmation round for the queued reads, if possible. Calls `send` with each request and its
-    /// destination store.
+    /// Starts confirming the queued reads with messages between stores, bypassing raft-rs, if that is possible. Calls
+    /// `send` with each request and its destination store.
     pub(crate) fn start_direct_round(&mut self, mut send: impl FnMut(StoreId, Confirmation)) {
         if self.reads.queued.is_empty() || self.pending_ready.is_some() {
             return;
@@ -98,8 +99,8 @@ impl<M: Machine> Group<M> {
         Confirmation { from: request.to, to: request.from, step, ..*request }
     }
 
-    /// Handles the response to a read confirmation request. If the response carries the leader's time, calls `on_time`
-    /// with that time for each confirmed read.
+    /// Handles the response to a read confirmation request. If the response carries the shard's current time according
+    /// to the leader, calls `on_time` with that time for each confirmed read.
     pub(crate) fn handle_confirm_response(&mut self, response: &Confirmation, mut on_time: impl FnMut(Token, u64)) {
         let number = response.round.1;
         planted!(ConfirmLaterReads, let number = self.reads.round_counter);
@@ -147,7 +148,8 @@ impl<M: Machine> Group<M> {
         self.reads.confirm_directly(number, index, self.now());
     }
 
-    /// Times out direct confirmation rounds that got no response. Their reads fall back to ReadIndex.
+    /// Times out the read confirmation requests to other stores that got no response. Their reads fall back to a
+    /// ReadIndex round of raft-rs.
     pub(super) fn expire_direct_rounds(&mut self) {
         let ticks = self.ticks;
         if self.reads.fall_back(|round| ticks >= round.start_tick + DIRECT_ROUND_TIMEOUT_TICKS) {

@@ -13,7 +13,7 @@ pub(super) struct ReadFence {
     pub index: u64,
     /// Whether the next call of [`Group::ready`] must advance `index` to the end of the log.
     pub needs_advance: bool,
-    /// ReadIndex responses to followers, each held until its index is committed. raft-rs treats a read index as a
+    /// ReadIndex responses to followers, each held back until its index is committed. raft-rs treats a read index as a
     /// commit index, so sending one earlier would be unsafe.
     held_responses: Vec<Message>,
 }

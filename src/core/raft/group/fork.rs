@@ -15,29 +15,32 @@ use crate::probe::probe;
 /// Evidence that a replica's committed log has diverged from its leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fork {
-    /// The shard whose log has forked.
+    /// The shard whose log has diverged from its leader's.
     pub shard: ShardId,
     /// An index that this replica has committed, but at which the leader has a different entry.
     pub index: u64,
 }
 
-/// The state of fork detection for one replica.
+/// The state with which a replica detects that its committed log has diverged from its leader's.
 #[derive(Default)]
 pub(super) struct LogForkCheck {
-    /// The index at which a fork was detected, if any.
+    /// The committed index at which the leader was found to have a different entry, if any.
     found_at: Option<u64>,
-    /// The lowest term whose leader can prove a fork. A pre-vote can advance the commit index without advancing the
-    /// term, and a leader of an earlier term may then legitimately have a different entry there (Raft, figure 8).
+    /// The lowest leader term for which a conflict with a committed entry proves that the logs have diverged. A
+    /// pre-vote can advance the commit index without advancing the term, and a leader of an earlier term may then
+    /// legitimately have a different entry at that index (Raft, figure 8).
     min_leader_term: u64,
 }
 
 impl<M: Machine> Group<M> {
-    /// Returns the fork that was detected, if any. A forked replica no longer participates in its group.
+    /// Returns the evidence that this replica's committed log has diverged from its leader's, if it has. Such a replica
+    /// no longer participates in its group.
     pub fn fork(&self) -> Option<Fork> {
         self.log_fork_check.found_at.map(|index| Fork { shard: self.shard, index })
     }
 
-    /// Compares a message with the committed entries before raft-rs sees it, and leaves the group if they have forked.
+    /// Compares an incoming append with the committed entries before raft-rs sees it. If they conflict, the logs have
+    /// diverged, and this replica stops participating in its group.
     #[inline]
     pub(super) fn check_for_forked_log(&mut self, message: &Message) {
         planted!(IgnoreForkedLog, return);
@@ -77,7 +80,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns the highest read index that this replica may serve. A follower serves reads only after applying an entry
     /// of its leader's term, which proves that it shares that leader's history. Every read index is at or after such an
-    /// entry, so only a forked replica is delayed by this rule.
+    /// entry, so this rule delays only a replica whose log has diverged.
     #[inline]
     pub(super) fn readable_index(&self) -> u64 {
         planted!(IgnoreForkedLog, return self.apply_state.applied);

@@ -3,7 +3,8 @@
 
 use super::*;
 
-/// Strides of log indexes. For each stride, the state hash at its most recent multiple is kept.
+/// The intervals of log indexes at which a hash of the state machine is kept for comparison between replicas. For each
+/// interval, only the hash at its most recent multiple is kept.
 const HASH_STRIDES: [u64; 3] = [32, 512, 8192];
 
 /// The applied index and state hash for each of [`HASH_STRIDES`]. Both are zero until the first multiple is applied.
@@ -11,7 +12,8 @@ const HASH_STRIDES: [u64; 3] = [32, 512, 8192];
 pub(super) struct RecentHashes([(u64, u64); HASH_STRIDES.len()]);
 
 impl RecentHashes {
-    /// Records the state hash after the entry at `index` is applied, if `index` is a multiple of a stride.
+    /// Records the state hash after the entry at `index` is applied, if `index` is a multiple of one of the
+    /// [`HASH_STRIDES`].
     #[inline]
     pub fn record(&mut self, index: u64, hash: impl FnOnce() -> u64) {
         let kept = HASH_STRIDES.iter().take_while(|stride| index.is_multiple_of(**stride)).count();

@@ -1,4 +1,4 @@
-//! The invariants of a replica, checked after each turn. A failed assertion takes the replica out of service
+//! The invariants of a replica, checked after each ready cycle. A failed assertion takes the replica out of service
 //! ([`crate::store`]) before a bad entry or vote can reach its peers.
 
 use super::*;

@@ -25,8 +25,8 @@ pub(super) struct LeaderChange {
     /// A `MsgTimeoutNow` from the leader, delayed until the committed entries are applied. raft-rs drops that message
     /// while a membership change is unapplied, which would leave the group without a leader for an election timeout.
     delayed_timeout_now: Option<Box<Message>>,
-    /// The tick at which the leader's process was found dead, or at which it began a transfer to this replica. Cleared
-    /// once there is a new leader.
+    /// The tick at which the leader's process was found dead, or at which the leader told this replica to take over.
+    /// Cleared once there is a new leader.
     leader_gone_at: Option<u64>,
     /// The number of transfers that this replica has started during shutdown. `None` until the node begins to shut
     /// down.
@@ -79,7 +79,8 @@ impl LeaderChange {
         self.delayed_timeout_now.take()
     }
 
-    /// Starts a fast failover at tick `now`, during which the voters take turns to campaign.
+    /// Starts a fast failover at tick `now`: the voters campaign one after another, without waiting for an election
+    /// timeout.
     pub fn begin_failover(&mut self, now: u64) {
         self.leader_gone_at = Some(now);
     }
@@ -88,7 +89,8 @@ impl LeaderChange {
         self.leader_gone_at = None;
     }
 
-    /// Returns the ticks since the fast failover began, or `None` if there is none.
+    /// Returns the ticks since the leader was found dead or told this replica to take over, or `None` if no such
+    /// election is in progress.
     #[inline]
     pub fn failover_ticks(&self, now: u64) -> Option<u64> {
         self.leader_gone_at.map(|since| now - since)

@@ -10,9 +10,9 @@ impl<M: Machine> Group<M> {
         (ReplicaId(self.raft.leader_id), self.raft.term)
     }
 
-    /// Returns the leader and term to publish in routes, which may specify only terms that had a leader. The term of a
-    /// campaign can be lost with the replicas that know it, and a router would then treat every leader of an earlier
-    /// term as stale.
+    /// Returns the leader and term to publish in the routers' tables. Without a known leader, the term is that of the
+    /// last log entry, because only a term that had a leader may be published. The term of a failed campaign can be
+    /// lost with the replicas that know it, and a router would then reject a later leader with a lower term as stale.
     pub(crate) fn leadership_for_routes(&self) -> (ReplicaId, u64) {
         let (leader, term) = self.leadership();
         (leader, if leader.is_none() { self.last_log_position().0 } else { term })
@@ -76,9 +76,9 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Retries the election after [`Self::on_store_down`]: the voters take turns to campaign, one tick apart, until
-    /// one wins. The first candidate may have been too early for the others, may lack an entry, or may have split the
-    /// vote.
+    /// Retries the election after [`Self::on_store_down`]: the voters campaign one after another, one tick apart, until
+    /// one wins. The first candidate may have failed because the others had not noticed the leader's death yet, because
+    /// it lacks an entry, or because the vote was split.
     pub(super) fn retry_failover_election(&mut self) {
         let Some(waited) = self.leader_change.failover_ticks(self.ticks) else { return };
         if self.is_leader() || self.raft.leader_id != 0 || waited > self.config.election_ticks as u64 {
@@ -103,8 +103,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// Becomes the leader of a new group in its first term, without an election. Only the store that proposed the split
-    /// may call this, in the incarnation that proposed it. If the replica has already seen a later term, it campaigns
-    /// instead.
+    /// may call this, and only if it has not restarted since. If the replica has already seen a later term, it
+    /// campaigns instead.
     pub fn lead_first_term(&mut self) {
         if self.has_left
             || !self.raft.is_in_initial_state()

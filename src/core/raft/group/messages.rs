@@ -12,8 +12,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// Processes a snapshot message whose rows are already stored. Unlike [`Self::step`], this also works on a replica
-    /// that has [left](Self::leave) its group. Its old rows are already replaced, so its log must follow the snapshot
-    /// to match the data again.
+    /// that has [stopped participating](Self::leave) in its group. The replica's old rows are already replaced, so its
+    /// log must follow the snapshot to match the data again.
     pub fn step_installed_snapshot(&mut self, snapshot: RaftMessage) {
         let had_left = std::mem::take(&mut self.has_left);
         self.step(snapshot);
@@ -38,7 +38,8 @@ impl<M: Machine> Group<M> {
             message.quiesce_index.is_some() && (kind == MessageType::MsgHeartbeat || self.quiescence.is_quiesced);
         match kind {
             _ if is_quiesce || self.stays_quiesced_on(&inner) => {}
-            // Heartbeats restart the ticks, but do not reset the idle timer.
+            // A heartbeat makes a quiesced group tick again, but does not count as activity, so the group may quiesce
+            // again soon.
             MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => self.resume_ticking(),
             _ => self.wake(),
         }
@@ -135,8 +136,8 @@ impl<M: Machine> Group<M> {
             return true;
         }
         match kind {
-            // raft-rs would silently forward these, or panic. Our followers reject such requests instead of forwarding
-            // them.
+            // raft-rs would silently forward a proposal or a transfer request to the leader, or panic. Our followers
+            // reject such requests instead of forwarding them, so no valid peer sends these messages.
             MessageType::MsgPropose | MessageType::MsgTransferLeader => true,
             // On a follower raft-rs would forward a ReadIndex request. It also assumes that the context is present.
             MessageType::MsgReadIndex => !self.is_leader() || message.entries.len() != 1,
@@ -218,7 +219,7 @@ impl<M: Machine> Group<M> {
         let machine = self.machine.as_ref();
         let epoch = machine.map_or(Epoch::NONE, M::epoch);
         let range = machine.filter(|_| may_create).and_then(M::range).cloned();
-        // raft-rs has no quiesce flag, so set ours on the heartbeats of the turn in which the leader quiesced.
+        // raft-rs has no quiesce flag, so set ours on the heartbeats of the ready cycle in which the leader quiesced.
         let quiesce_index = match kind {
             MessageType::MsgHeartbeat if self.quiescence.is_announcing && self.quiescence.is_quiesced => {
                 Some(self.raft.raft_log.last_index())

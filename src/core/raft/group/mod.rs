@@ -66,7 +66,8 @@ use crate::{
     wire::{RaftMessage, decode, encode},
 };
 
-/// The size in bytes above which a message uses the bulk channel, so that it does not delay heartbeats.
+/// The size in bytes above which a message is sent over the separate channel for bulk data, so that it does not
+/// delay heartbeats.
 const BULK_BYTES: Threshold<usize> = threshold!("bulk-message-bytes", 256 << 10);
 /// The maximum number of commands per entry that may read a row without replacing it.
 const ENTRY_ROW_READS_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
@@ -82,14 +83,14 @@ const TERMS_AHEAD_MAX: u64 = 1 << 32;
 pub struct Outgoing {
     /// The encoded raft-rs message, with its sender and receiver.
     pub message: RaftMessage,
-    /// Whether to send the message over the bulk channel.
+    /// Whether to send the message over the separate channel for bulk data, so that it does not delay heartbeats.
     pub bulk: bool,
-    /// Whether the message announces a snapshot. If so, the group's owner must read the snapshot's rows from the view
-    /// of the batch that it passed to [`Group::ready`].
+    /// Whether the message announces a snapshot. If so, the caller of [`Group::ready`] must read the snapshot's rows
+    /// from the engine view underlying the batch that it passed in, so that they match the snapshot's index.
     pub is_snapshot: bool,
 }
 
-/// The output of one turn of a group, that is, one call of [`Group::ready`].
+/// The output of one ready cycle of a group, that is, one call of [`Group::ready`].
 ///
 /// `send_before_commit`, `reads` and `refused_reads` may be handled before the batch is committed, and so may
 /// `outcomes` if there are no events. Everything else must wait for the commit, which is durable unless the batch
@@ -103,13 +104,13 @@ pub struct GroupReady<R, E> {
     /// The results of proposals. Applied entries are already durable on a quorum, so the results may be returned before
     /// the batch is committed. If there are events, the results must wait for the commit.
     pub outcomes: Vec<(Token, Outcome<R>)>,
-    /// Reads that can now be served from the batch's view.
+    /// Reads that can now be served from the engine view (read snapshot) underlying the batch.
     pub reads: Vec<Token>,
     /// Reads that were rejected.
     pub refused_reads: Vec<Token>,
     /// Events for the store, to be handled in the same batch.
     pub events: Vec<E>,
-    /// The last entry applied in this turn that carried a proposal timestamp.
+    /// The last entry applied in this ready cycle that carried a proposal timestamp.
     pub last_timestamped: Option<TimestampedEntry>,
     /// Trace events for the simulator and the metrics.
     pub trace_events: Vec<TraceEvent>,
@@ -181,7 +182,7 @@ pub struct Group<M: Machine> {
     /// all its raft logs. `u64::MAX` means no limit.
     log_bytes_max: u64,
     /// The raft-rs `Ready` between `ready` and `advance`. Boxed because it makes up a third of a group's size and is
-    /// needed only during a turn.
+    /// needed only during a ready cycle.
     pending_ready: Option<Box<raft::Ready>>,
     /// Output produced between calls of [`Self::ready`], which the next call returns.
     next_ready: GroupReady<M::Reply, M::Event>,
@@ -195,9 +196,10 @@ pub struct Group<M: Machine> {
     /// The tick at which the role or term last changed.
     role_changed_at: u64,
     leader_change: LeaderChange,
-    /// The maximum bytes of entries that one turn reads from disk for a lagging follower.
+    /// The maximum bytes of entries that one ready cycle reads from disk for a lagging follower.
     read_bytes_max: u64,
-    /// Whether this replica votes and appends but does not apply; see [`witness`].
+    /// Whether this replica is a [`witness`]: it votes and appends entries, but does not apply them, because that would
+    /// hit a corrupt page.
     is_witness: bool,
     /// On a follower: the highest index that every replica has, as last reported by the leader.
     replicated_index_hint: u64,
@@ -206,11 +208,12 @@ pub struct Group<M: Machine> {
     /// Whether a replica has joined, reconnected or received a snapshot since the last call of
     /// [`Self::take_has_new_follower`].
     has_new_follower: bool,
-    /// Whether this replica has [left](Self::leave) its group. If so, it ignores messages and does not campaign.
+    /// Whether this replica has [stopped participating](Self::leave) in its group, for a recovery from quorum loss or
+    /// because its log has diverged. If so, it ignores messages and does not campaign.
     has_left: bool,
     /// Whether the simulator is checking this group's trace events.
     has_observer: bool,
-    /// On a follower: the arrival records of the last two appends, oldest first.
+    /// On a follower: when the last two appends arrived, and up to which entry they reached. Oldest first.
     append_arrivals: [AppendArrival; 2],
     /// The lowest entry index received in any append since this replica was opened.
     first_received_index: u64,
@@ -220,7 +223,8 @@ pub struct Group<M: Machine> {
     peers: Peers,
     read_fence: ReadFence,
     log_fork_check: fork::LogForkCheck,
-    /// Placeholder snapshot messages, which the next call of [`Self::ready`] fills in from its batch's view.
+    /// Snapshot messages that raft-rs has created without content. The next call of [`Self::ready`] fills them in from
+    /// the stored state.
     unfilled_snapshots: Vec<Message>,
     quorum_check: QuorumCheck,
     quiescence: Quiescence,
@@ -316,7 +320,7 @@ impl<M: Machine> Group<M> {
         let machine = if apply_state.is_initialised() { Some(M::open(&apply_state.machine, view)?) } else { None };
         planted!(ApplyTwice if apply_state.applied > apply_state.truncated, let apply_state = ApplyState { applied: apply_state.applied - 1, ..apply_state });
         let log = Log::open(shard, &apply_state, view)?;
-        // A data directory in its first incarnation cannot be a restored copy.
+        // A data directory that is opened for the first time cannot have been restored from a disk snapshot.
         let may_be_restored = incarnation.number() > 1;
         let raft = Node::open(&config, &apply_state, log, may_be_restored)
             .map_err(|error| EngineError::CorruptRow(format!("{shard}: {error}")))?;
@@ -402,7 +406,8 @@ impl<M: Machine> Group<M> {
     /// Returns the shard whose key range the next committed entry would take over, as in a merge. The replica applies
     /// nothing until the store calls [`Self::grant_claim`].
     pub(crate) fn pending_claim(&self) -> Option<&Shard> {
-        // If raft-rs has just accepted a snapshot, it covers that entry, and its rows already occupy the range.
+        // If raft-rs has just accepted a snapshot, the snapshot covers the waiting merge entry, and its rows already
+        // occupy the merged key range.
         self.apply_queue.range_claim().filter(|_| self.raft.snap().is_none())
     }
 
@@ -412,7 +417,7 @@ impl<M: Machine> Group<M> {
         self.apply_queue.grant_claim();
     }
 
-    /// Returns whether this replica has [left](Self::leave) its group.
+    /// Returns whether this replica has [stopped participating](Self::leave) in its group.
     pub(crate) fn has_left(&self) -> bool {
         self.has_left
     }

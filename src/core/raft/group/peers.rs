@@ -21,7 +21,8 @@ struct PeerState {
     silence_ended_at: Option<u64>,
     /// Whether the peer's store was reported unreachable since its last message.
     is_unreachable: bool,
-    /// Whether the peer's store was lost when the group quiesced. If so, its silence keeps counting during quiescence.
+    /// Whether the peer's store had stopped responding when the group quiesced. If so, the peer keeps counting as
+    /// silent during quiescence.
     was_lost_at_quiesce: bool,
     /// The time that the peer took to respond to its last heartbeat round.
     round_latency: Option<Duration>,
@@ -117,7 +118,7 @@ impl Peers {
         self.get(id).is_some_and(|peer| peer.is_unreachable)
     }
 
-    /// Records which replicas are `absent` as the group quiesces.
+    /// Records the replicas whose stores have stopped responding (`absent`) at the moment when the group quiesces.
     pub fn quiesce(&mut self, absent: &BTreeSet<u64>) {
         for peer in self.all() {
             peer.was_lost_at_quiesce = false;
@@ -131,8 +132,8 @@ impl Peers {
         self.get(id).is_some_and(|peer| peer.was_lost_at_quiesce)
     }
 
-    /// Resets the silence of the peers when the group wakes at tick `now`, except for those that were absent when it
-    /// quiesced.
+    /// Treats the peers as just heard from when the group wakes at tick `now`, because they had no reason to send
+    /// anything while it was quiesced. Peers whose stores had already stopped responding before are excluded.
     pub fn wake(&mut self, now: u64) {
         for peer in self.all().filter(|peer| !peer.was_lost_at_quiesce && peer.heard_at.is_some()) {
             peer.heard_at = Some(now);

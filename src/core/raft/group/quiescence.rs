@@ -141,7 +141,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns the number of ticks since the leader last heard from `id`. While the group is quiesced no messages are
-    /// expected, so the result is zero unless the replica was already absent.
+    /// expected, so the result is zero unless the replica's store had already stopped responding.
     pub(super) fn silent_ticks(&self, id: u64) -> u64 {
         let heard = self.peers.heard_at(id).unwrap_or(0).max(self.role_changed_at);
         if self.quiescence.is_quiesced && !self.peers.was_lost_at_quiesce(id) { 0 } else { self.ticks - heard }

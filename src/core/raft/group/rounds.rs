@@ -32,8 +32,8 @@ const STABLE_PEER_TIMEOUTS: u64 = 3;
 pub(super) struct QuorumCheck {
     /// The start time of the last heartbeat round.
     pub last_round_at: Instant,
-    /// Whether this replica has stepped down because of slow rounds since the last call of
-    /// [`Group::take_stepped_down`].
+    /// Whether this replica has stepped down, because a quorum responded to its heartbeats too slowly, since the last
+    /// call of [`Group::take_stepped_down`].
     pub stepped_down: bool,
 }
 
@@ -47,8 +47,8 @@ impl<M: Machine> Group<M> {
         self.now.unwrap_or_default()
     }
 
-    /// Returns whether replica `id` took longer than an election timeout to respond to its last round, which makes it
-    /// unfit to lead.
+    /// Returns whether replica `id` took longer than an election timeout to respond to the last round of heartbeats,
+    /// which makes it unfit to lead.
     pub(super) fn is_slow(&self, id: u64) -> bool {
         self.peers.round_latency(id).is_some_and(|took| took > self.election_timeout())
     }
@@ -76,8 +76,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// Queues a linearizable read. A later call of [`Self::ready`] returns `token` once the read can be served. A
-    /// follower accepts the read only if `may_ask_leader` lets it request a read index. A follower that is a
-    /// [witness] rejects the read, because it would never apply up to that index.
+    /// follower accepts the read only if `may_ask_leader` lets it request a read index. A [witness] (a replica that
+    /// does not apply entries) rejects the read, because it would never reach that index.
     pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), Refused> {
         let asks_leader = may_ask_leader && !self.is_witness;
         planted!(WitnessServesReads, let asks_leader = may_ask_leader);
@@ -119,7 +119,7 @@ impl<M: Machine> Group<M> {
         if self.reads.len() >= self.config.reads_max {
             return Err(Refused::Overloaded);
         }
-        // Index zero is always applied, so the next turn returns the read, even on a candidate.
+        // Index zero is always applied, so the next ready cycle returns the read, even on a candidate.
         self.reads.confirm_one(token, 0, self.now());
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! Raft snapshots. When raft-rs requests a snapshot, it gets an empty placeholder. The next turn fills the message with
-//! the index, term, membership and state machine metadata from its view.
+//! Raft snapshots. When raft-rs requests a snapshot, it gets an empty placeholder. The next ready cycle fills the
+//! message with the index, term, membership and state machine metadata from its view.
 //!
 //! The store streams the rows separately. It recognises the message by [`Outgoing::is_snapshot`], reads the rows from
 //! the same view, and reports when the transfer ends.
@@ -14,7 +14,8 @@ pub enum SnapshotVerdict {
     Needed,
     /// The replica already has everything that the snapshot contains.
     Redundant,
-    /// The snapshot comes from a stale leader or its membership excludes this replica, or this replica is a witness.
+    /// The snapshot comes from a stale leader, or its membership excludes this replica, or this replica is a witness,
+    /// which has a corrupt page and applies nothing.
     Outdated,
 }
 
@@ -52,8 +53,9 @@ impl<M: Machine> Group<M> {
         if message.term < raft.term || self.is_leader() || !is_member {
             return SnapshotVerdict::Outdated;
         }
-        // A witness with data has a corrupt page among its rows, and must not install a snapshot. Installing reads the
-        // old rows to delete them, so every restart would resume the installation and hit that page again.
+        // A witness (a replica that has stopped applying because of a corrupt page) must not install a snapshot over
+        // its data. Installing reads the old rows to delete them, so every restart would resume the installation and
+        // hit that page again.
         let needed =
             if self.is_witness && self.machine.is_some() { SnapshotVerdict::Outdated } else { SnapshotVerdict::Needed };
         if self.apply_queue.needs_snapshot() && self.is_log_covered_by(metadata.index) {
@@ -98,7 +100,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Fills in the placeholder snapshot messages created since the last turn, and queues them for sending.
+    /// Fills in the placeholder snapshot messages created since the last ready cycle, and queues them for sending.
     pub(super) fn fill_snapshots(
         &mut self,
         view: &View,

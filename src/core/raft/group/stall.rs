@@ -16,7 +16,7 @@ use crate::probe::probe;
 impl<M: Machine> Group<M> {
     /// Returns the key whose corrupt value prevents this replica from applying its log, if any.
     pub(crate) fn stalled_key(&self) -> Option<&Bytes> {
-        // If raft-rs has just accepted a snapshot, it covers the stalled entry.
+        // If raft-rs has just accepted a snapshot, the snapshot covers the entry that needs the corrupt value.
         self.apply_queue.stalled_key().filter(|_| self.raft.snap().is_none())
     }
 
@@ -26,8 +26,9 @@ impl<M: Machine> Group<M> {
         self.apply_queue.retry();
     }
 
-    /// Resolves a stall with a snapshot, after other replicas have applied the entry and overwritten the value. A
-    /// follower requests the snapshot. A leader transfers leadership first.
+    /// Skips the entry that needs a corrupt value by installing a snapshot. Called when no repair is possible, because
+    /// the other replicas have applied the entry and overwritten the value. A follower requests the snapshot. A leader
+    /// transfers leadership first.
     pub(crate) fn catch_up_by_snapshot(&mut self) {
         if self.apply_queue.stalled_key().is_none() {
             return;
@@ -42,21 +43,22 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Stops waiting for a snapshot and resumes appending. Called when the shard has a lost value, which prevents its
-    /// leader from sending one.
+    /// Stops waiting for a snapshot and resumes appending. Called when a value of the shard is corrupt on every
+    /// replica, which prevents the leader from sending a snapshot.
     pub(crate) fn cancel_snapshot_wait(&mut self) {
         self.apply_queue.set_needs_snapshot(false);
     }
 
-    /// Sets whether the shard has a lost value that an administrator has discarded but that is not deleted yet. If so,
-    /// a stalled replica keeps appending despite a backlog.
+    /// Sets whether the shard has a value that is corrupt on every replica, and that an administrator has discarded but
+    /// that is not deleted yet. If so, a replica that cannot apply keeps appending despite its backlog, so that the
+    /// deletion can commit.
     pub(crate) fn set_awaits_deletion(&mut self, awaits_deletion: bool) {
         self.apply_queue.set_awaits_deletion(awaits_deletion);
     }
 
-    /// Makes a stalled leader apply the entry as if the key did not exist. Called when no replica has the value and an
-    /// administrator has discarded it. All followers stall at the same entry, so they receive the leader's state in a
-    /// snapshot.
+    /// Makes a leader that is blocked on a corrupt value apply the entry as if the key did not exist. Called when no
+    /// replica has the value and an administrator has discarded it. All followers are blocked at the same entry, so
+    /// they receive the leader's state in a snapshot.
     pub(crate) fn discard_lost_value(&mut self) {
         if self.is_leader() && self.raft.commit_to_current_term() {
             self.apply_queue.retry_without_row();

@@ -1,5 +1,6 @@
 //! The path of a command through a group. [`Group::propose`] queues it. [`Group::ready`] packs the queued commands into
-//! log entries, and applies the committed entries. [`Group::advance`] reports that the turn's batch is committed.
+//! log entries, and applies the committed entries. [`Group::advance`] reports that the ready cycle's batch is
+//! committed.
 //!
 //! Entries, votes and applied data all go into that batch, and messages that depend on them wait for its commit.
 
@@ -61,7 +62,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns whether [`Self::ready`] has work to do. Always false between `ready` and [`Self::advance`], because a
-    /// store may visit a group twice in one turn.
+    /// store may visit a group twice in one ready cycle.
     pub fn has_work(&self) -> bool {
         self.pending_ready.is_none() && self.has_reads_or_other_work()
     }
@@ -96,12 +97,13 @@ impl<M: Machine> Group<M> {
             || !self.next_ready.trace_events.is_empty()
     }
 
-    /// Runs one turn: writes the group's changes to `batch`, and returns messages and results. The caller must commit
-    /// `batch` and call [`Self::advance`] before the next `step`.
+    /// Runs one ready cycle: writes the group's changes to `batch`, and returns messages and results. The caller must
+    /// commit `batch` and call [`Self::advance`] before the next `step`.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<GroupReady<M::Reply, M::Event>, EngineError> {
         assert!(self.pending_ready.is_none(), "{}: ready before advance", self.shard);
         let batch_must_sync = batch.must_sync();
-        // The batch's view dates from the last `advance`, so it reflects the applied index before this turn.
+        // The engine view underlying the batch dates from the last `advance`, so it reflects the applied index from
+        // before this ready cycle.
         let applied_in_view = self.apply_state.applied;
         self.flush_proposals();
         self.advance_read_fence();
@@ -191,9 +193,10 @@ impl<M: Machine> Group<M> {
         if ready.hs().is_none() && (has_applied || has_compacted || has_unapplied_conf_change) {
             self.raft.store().write_hard_state(batch);
         }
-        // A recovery from quorum loss treats the whole log as committed, but may stop applying before a merge. A
-        // restart cancels the recovery, so that commit index must not be persisted. Otherwise the merge would be
-        // applied after the restart, and take over rows that are then discarded when the recovery is carried out.
+        // A recovery from quorum loss treats the whole log as committed, but may stop applying just before a merge
+        // entry. A restart cancels the recovery, so persist only the applied index as the commit index. Otherwise the
+        // restarted replica would apply the merge, and the rows that it takes over would be discarded when the recovery
+        // is finally carried out.
         if self.has_left {
             self.raft.store().write_hard_state_up_to(self.apply_state.applied, batch);
         }
@@ -226,8 +229,8 @@ impl<M: Machine> Group<M> {
         Ok(out)
     }
 
-    /// Returns a trace event if the leader's commit index has advanced. Call this at the start of a turn: only applying
-    /// entries changes the voters, so they are still the ones that raft-rs used for the quorum.
+    /// Returns a trace event if the leader's commit index has advanced. Call this at the start of a ready cycle: only
+    /// applying entries changes the voters, so they are still the ones that raft-rs used for the quorum.
     fn commit_trace_event(&mut self) -> Option<TraceEvent> {
         let raft = &self.raft;
         let index = raft.raft_log.committed;
@@ -246,7 +249,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Packs the queued commands into entries of at most `batch_bytes_max` bytes, or of one larger command. A command
-    /// that may copy a row ends its entry, so that a turn can stop applying after it.
+    /// that may copy a large row into memory is the last one in its entry, so that applying can pause after it.
     fn flush_proposals(&mut self) {
         let mut queued = std::mem::take(&mut self.proposals.queued).into_iter().peekable();
         while queued.peek().is_some() {
@@ -298,7 +301,8 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Reports that this turn's entries are written to the WAL but not synced yet. Call this before [`Self::advance`].
+    /// Reports that this ready cycle's entries are written to the WAL but not synced yet. Call this before
+    /// [`Self::advance`].
     ///
     /// The entries may be applied once other replicas have committed them, because their rows follow them in the WAL. A
     /// leader counts itself towards the quorum only after [`Self::on_synced`], so it returns the term and index of its

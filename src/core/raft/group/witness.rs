@@ -7,10 +7,11 @@
 
 use super::*;
 
-/// The log size in bytes above which a witness tries to apply after all, because unapplied entries stay in memory.
+/// The log size in bytes above which a witness (a replica that avoids a corrupt page by not applying entries) tries to
+/// apply after all, because unapplied entries stay in memory.
 const UNAPPLIED_BYTES_MAX: u64 = 256 << 20;
-/// The factor by which a witness slows its election timer. Other replicas should win, because a leader has to apply
-/// entries.
+/// The factor by which a witness (a replica that does not apply entries) slows its election timer. Other replicas
+/// should win, because a leader has to apply entries.
 const ELECTION_SLOWDOWN: u64 = 4;
 
 impl<M: Machine> Group<M> {
@@ -20,9 +21,9 @@ impl<M: Machine> Group<M> {
         self.is_witness = true;
     }
 
-    /// Returns whether this replica is a witness that must leave its committed entries unapplied. A witness does try to
-    /// apply if it has left its group for a recovery from quorum loss. So does a witness that leads, once a quorum has
-    /// its log, because another replica can then be elected if this node exits.
+    /// Returns whether this replica is a witness, and must leave its committed entries unapplied to avoid a corrupt
+    /// page. A witness does try to apply during a recovery from quorum loss. It also tries as the leader once a quorum
+    /// has its log, because another replica can then be elected if this node exits.
     #[inline]
     pub(super) fn witness_skips_apply(&self) -> bool {
         planted!(WitnessServesReads if self.reads.len() > 0, return false);
@@ -30,8 +31,9 @@ impl<M: Machine> Group<M> {
         self.is_witness && !must_try() && self.raft.store().bytes() <= UNAPPLIED_BYTES_MAX
     }
 
-    /// Returns whether a witness skips this tick, so that other replicas campaign first. Its election timer runs
-    /// normally until it may grant votes, and slowly after that.
+    /// Returns whether this replica skips the tick because it is a witness (it does not apply entries), so that other
+    /// replicas campaign first. Its election timer runs normally for one election timeout, after which it may grant
+    /// votes, and slowly from then on.
     pub(super) fn witness_skips_tick(&self) -> bool {
         let is_due = || !self.is_leader() && self.raft.election_elapsed >= self.config.election_ticks;
         self.is_witness && is_due() && !self.ticks.is_multiple_of(ELECTION_SLOWDOWN)

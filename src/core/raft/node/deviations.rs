@@ -20,7 +20,7 @@
 //! - a leader's messages wait for the batch to commit while its own vote or a membership change is not durable;
 //! - a witness leaves committed entries unapplied;
 //! - a batch that only applies entries is not synced, and the sync of a batch that only appends may overlap with later
-//!   turns. Nothing that depends on the sync is sent before it completes;
+//!   ready cycles. Nothing that depends on the sync is sent before it completes;
 //! - during a recovery the persisted commit index stays at the applied index, so that a restart cancels the recovery.
 //!
 //! Some decisions are made outside of raft-rs. Each module's documentation argues why that is safe:
@@ -42,8 +42,9 @@ use raft::{
 use super::Node;
 use crate::{planted, raft::INITIAL_LOG_INDEX};
 
-/// The number of terms that a replica skips after a possible restore. It exceeds the number of elections that a group
-/// holds between the snapshots of two volumes.
+/// The number of terms that a replica skips if its data directory may have been restored from a disk snapshot. The
+/// voters' snapshots may be taken at different times, and this exceeds the number of elections that a group holds in
+/// between.
 const TERMS_SKIPPED: u64 = 1024;
 
 /// Timers. Safety does not depend on them, because no read relies on a leader lease.
@@ -129,8 +130,8 @@ impl Node {
 
     /// Becomes the leader of a new group in its first term, without an election.
     ///
-    /// Only one caller in the cluster may do this, and only once: the store that proposed the split, in the incarnation
-    /// that proposed it. No other replica can win this term, because candidates request votes for a later one. The term
+    /// Only one caller in the cluster may do this, and only once: the store that proposed the split, if it has not
+    /// restarted since. No other replica can win this term, because candidates request votes for a later one. The term
     /// thus has a single leader (Raft, section 5.2), and nothing is committed before it.
     pub fn lead_first_term(&mut self) {
         assert!(self.is_in_initial_state());

@@ -19,7 +19,7 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The approximate maximum bytes of committed entries that one turn applies.
+/// The approximate maximum bytes of committed entries that one ready cycle applies.
 pub(super) const APPLY_BYTES_MAX: Threshold<u64> = threshold!("apply-bytes", 8 << 20);
 /// A leader rejects proposals while its uncommitted entries exceed this multiple of `compact_bytes` (or of
 /// `max_entry_bytes`, if that is larger).
