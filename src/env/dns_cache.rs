@@ -50,23 +50,23 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
         look_up: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
         planted!(WaitForSlowName, return look_up.await);
-        let looked_up = self.start_lookup(env, host, look_up);
+        let done_signal = self.start_lookup(env, host, look_up);
         if self.cached_result(host).is_some() {
-            let is_late = within(env, FRESH_LOOKUP_TIMEOUT, looked_up.raised()).await.is_none();
+            let is_late = within(env, FRESH_LOOKUP_TIMEOUT, done_signal.raised()).await.is_none();
             probe!(Routing, is_late, "the last answer for a name is used while a name server is slow");
         } else {
-            looked_up.raised().await;
+            done_signal.raised().await;
         }
-        let answer = self.cached_result(host).unwrap_or_else(|| Err("the lookup was abandoned".into()));
+        let resolved = self.cached_result(host).unwrap_or_else(|| Err("the lookup was abandoned".into()));
         // Docker and Kubernetes remove the DNS name of a stopped container, so a stopped node is more likely than a
         // wrong name.
-        let cause = |why| format!("the name does not resolve: {why} (its container may be stopped)");
-        answer.map_err(|why| io::Error::new(io::ErrorKind::NotFound, cause(why)))
+        let describe = |reason| format!("the name does not resolve: {reason} (its container may be stopped)");
+        resolved.map_err(|reason| io::Error::new(io::ErrorKind::NotFound, describe(reason)))
     }
 
     /// Returns whether a lookup is in flight for the host of `address` (`host:port`), with no cached result available.
     pub fn is_lookup_pending(&self, address: &str) -> bool {
-        self.lock().get(host(address)).is_some_and(|known| known.result.is_none())
+        self.lock().get(host(address)).is_some_and(|entry| entry.result.is_none())
     }
 
     /// Starts a lookup unless one is already in flight. Returns a signal that is raised when the lookup completes.
@@ -78,34 +78,34 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
     ) -> Signal {
         let now = env.now();
         let mut hosts = self.lock();
-        hosts.retain(|_, known| {
-            known.result.take_if(|(at, _)| now.since(*at) > CACHE_TTL);
-            known.result.is_some() || !known.lookup_done.is_raised()
+        hosts.retain(|_, entry| {
+            entry.result.take_if(|(at, _)| now.since(*at) > CACHE_TTL);
+            entry.result.is_some() || !entry.lookup_done.is_raised()
         });
-        if let Some(known) = hosts.get(host).filter(|known| !known.lookup_done.is_raised()) {
-            return known.lookup_done.clone();
+        if let Some(entry) = hosts.get(host).filter(|entry| !entry.lookup_done.is_raised()) {
+            return entry.lookup_done.clone();
         }
-        let over = SignalSender::new();
-        let looked_up = over.signal();
+        let done_sender = SignalSender::new();
+        let done_signal = done_sender.signal();
         let earlier = hosts.remove(host);
-        invariant!(earlier.as_ref().is_none_or(|known| known.lookup_done.is_raised()), "two concurrent DNS lookups for {host}");
-        let result = earlier.and_then(|known| known.result);
+        invariant!(earlier.as_ref().is_none_or(|entry| entry.lookup_done.is_raised()), "two concurrent DNS lookups for {host}");
+        let result = earlier.and_then(|entry| entry.result);
         invariant!(result.as_ref().is_none_or(|(at, _)| now.since(*at) <= CACHE_TTL), "expired DNS result for {host} was not evicted");
-        hosts.insert(host.to_owned(), HostEntry { result, lookup_done: looked_up.clone() });
+        hosts.insert(host.to_owned(), HostEntry { result, lookup_done: done_signal.clone() });
         drop(hosts);
-        let names = self.clone();
+        let cache = self.clone();
         let clock = env.clone();
         let host = host.to_owned();
         env.spawn("look up a name", async move {
-            let answer = look_up.await.map_err(|error| error.to_string());
-            names.lock().entry(host).and_modify(|known| known.result = Some((clock.now(), answer)));
-            over.raise();
+            let resolved = look_up.await.map_err(|error| error.to_string());
+            cache.lock().entry(host).and_modify(|entry| entry.result = Some((clock.now(), resolved)));
+            done_sender.raise();
         });
-        looked_up
+        done_signal
     }
 
     fn cached_result(&self, host: &str) -> Option<Result<T, String>> {
-        self.lock().get(host)?.result.as_ref().map(|(_, answer)| answer.clone())
+        self.lock().get(host)?.result.as_ref().map(|(_, resolved)| resolved.clone())
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, HostEntry<T>>> {

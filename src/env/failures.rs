@@ -51,8 +51,8 @@ pub fn describe_connect_error(address: &str, error: &io::Error) -> String {
 
 impl FailureTable {
     /// Records that a message was queued for `address`, but no connection could be established.
-    pub fn record_failure(&mut self, now: Instant, channel: Channel, address: &str, why: String) {
-        self.record(now, channel, address, why);
+    pub fn record_failure(&mut self, now: Instant, channel: Channel, address: &str, reason: String) {
+        self.record(now, channel, address, reason);
     }
 
     /// Records a successful connection to `node`. This clears the failure, unless `node` is known to be the wrong peer.
@@ -67,10 +67,10 @@ impl FailureTable {
         channel: Channel,
         address: &str,
         node: NodeToken,
-        is: PeerVerdict,
+        verdict: PeerVerdict,
     ) -> bool {
-        let must_close = is != PeerVerdict::Expected;
-        match is {
+        let must_close = verdict != PeerVerdict::Expected;
+        match verdict {
             PeerVerdict::Wrong { reason, has_new_data_dir } => {
                 let failure = self.record(now, channel, address, reason);
                 failure.wrong_node = Some(node);
@@ -101,15 +101,15 @@ impl FailureTable {
         self.evict_old(now);
         let key = (channel, address.to_owned());
         let before = self.0.get(&key);
-        let names_cause =
+        let has_logged_cause =
             |failure: &FailureRecord| failure.is_logged && without_digits(&failure.reason).eq(without_digits(&reason));
         let is_covered = self.0.iter().any(|((on, at), other)| {
             *on != channel
                 && host(at) == host(address)
                 && now.since(other.last_attempt) < LISTING_WINDOW
-                && names_cause(other)
+                && has_logged_cause(other)
         });
-        let was_logged = before.is_some_and(names_cause);
+        let was_logged = before.is_some_and(has_logged_cause);
         if !was_logged && !is_covered {
             log::warn!(?channel, address, reason, "cannot reach peer");
         }
@@ -129,9 +129,9 @@ impl FailureTable {
         self.0.entry(key).insert_entry(failure).into_mut()
     }
 
-    fn clear_if(&mut self, channel: Channel, address: &str, is_over: impl Fn(&FailureRecord) -> bool) {
+    fn clear_if(&mut self, channel: Channel, address: &str, is_resolved: impl Fn(&FailureRecord) -> bool) {
         let key = (channel, address.to_owned());
-        if self.0.get(&key).is_some_and(is_over) && self.0.remove(&key).is_some_and(|failure| failure.is_logged) {
+        if self.0.get(&key).is_some_and(is_resolved) && self.0.remove(&key).is_some_and(|failure| failure.is_logged) {
             log::info!(?channel, address, "peer is reachable again");
         }
     }
@@ -146,8 +146,8 @@ impl FailureTable {
 
 /// Strips the digits from a failure message so that it can be compared. The message for an expired certificate, for
 /// example, contains the current time.
-fn without_digits(why: &str) -> impl Iterator<Item = char> {
-    why.chars().filter(|letter| !letter.is_ascii_digit())
+fn without_digits(reason: &str) -> impl Iterator<Item = char> {
+    reason.chars().filter(|letter| !letter.is_ascii_digit())
 }
 
 #[cfg(test)]

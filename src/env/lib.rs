@@ -30,7 +30,7 @@
 //! - an envelope may be lost, delayed, duplicated or reordered; [`NetworkEvent`] reports the failures that are detected
 //!   (test `a_request_is_delivered_or_dropped_at_most_once`);
 //! - time is monotonic within one run of a node, and reaches replicated state only through a leader's log entries (test
-//!   `generators_differ_and_time_grows`, check A);
+//!   `rngs_differ_and_clock_advances`, check A);
 //! - written data are durable after `sync`, and directory entries after `sync_dir` (check D).
 
 mod allow_list;

@@ -122,8 +122,8 @@ impl SharedIdentity {
     }
 
     /// Sets whether this node sends a hello that releases before 0.1.7 reject.
-    pub fn set_lock_out_old_builds(&self, shuts_out: bool) {
-        self.locks_out_old_builds.store(shuts_out, Ordering::Relaxed);
+    pub fn set_lock_out_old_builds(&self, locks_out: bool) {
+        self.locks_out_old_builds.store(locks_out, Ordering::Relaxed);
     }
 
     /// Sets the cluster id. Panics if a different one is already set.

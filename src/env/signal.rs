@@ -67,15 +67,15 @@ impl Signal {
         notified.as_mut().enable();
         // Poll `notified` again only if the waker has changed. Every connection waits for the node's shutdown signal,
         // and each poll takes a lock that all of them share.
-        let mut known: Option<Waker> = None;
+        let mut last_waker: Option<Waker> = None;
         poll_fn(|context| {
             if self.is_raised() {
                 return Poll::Ready(());
             }
-            if known.as_ref().is_some_and(|known| known.will_wake(context.waker())) {
+            if last_waker.as_ref().is_some_and(|last_waker| last_waker.will_wake(context.waker())) {
                 return Poll::Pending;
             }
-            known = Some(context.waker().clone());
+            last_waker = Some(context.waker().clone());
             notified.as_mut().poll(context)
         })
         .await;

@@ -171,18 +171,18 @@ impl AccessControl {
         let Some(token) = token else { return Caller::Unauthenticated("a user's token is needed") };
         let found = match &token.hash {
             Some(hash) => {
-                users.by_token.get(hash).filter(|(user, _)| token.matches_user(user)).map(|(user, end)| (user, *end))
+                users.by_token.get(hash).filter(|(user, _)| token.matches_user(user)).map(|(user, expiry)| (user, *expiry))
             }
             None => token.name.as_ref().and_then(|name| users.by_name.get(name)).map(|user| (user, None)),
         };
         match found {
             None => Caller::Unauthenticated("no user has this token"),
-            Some((_, Some(end))) if (self.clock)() >= end => {
+            Some((_, Some(expiry))) if (self.clock)() >= expiry => {
                 probe!(Users, "an old token has ended");
                 Caller::Unauthenticated("this token was rotated, and has expired")
             }
-            Some((user, end)) => {
-                probe!(Users, end.is_some(), "an old token is still valid");
+            Some((user, expiry)) => {
+                probe!(Users, expiry.is_some(), "an old token is still valid");
                 Caller::User(user.clone())
             }
         }
@@ -265,11 +265,11 @@ impl Caller {
         Ok(self.user()?.map_or_else(|| vec![range.clone()], |user| user.readable_ranges(&range)))
     }
 
-    fn check(&self, allows: impl FnOnce(&User) -> bool, why: impl FnOnce() -> String) -> Result<(), Error> {
+    fn check(&self, allows: impl FnOnce(&User) -> bool, reason: impl FnOnce() -> String) -> Result<(), Error> {
         match self.user()? {
             Some(user) if !allows(user) => {
                 probe!(Users, "a user is denied a request");
-                Err(Error::denied(format!("{}, by the user {:?}", why(), user.name)))
+                Err(Error::denied(format!("{}, by the user {:?}", reason(), user.name)))
             }
             _ => Ok(()),
         }
@@ -279,10 +279,10 @@ impl Caller {
     fn user(&self) -> Result<Option<&User>, Error> {
         match self {
             Caller::Anonymous => Ok(None),
-            Caller::NotReady(why) => {
-                Err(Error::new(Cause::Starting, format!("this node is starting: {why}. {STARTUP_ADVICE}")))
+            Caller::NotReady(reason) => {
+                Err(Error::new(Cause::Starting, format!("this node is starting: {reason}. {STARTUP_ADVICE}")))
             }
-            Caller::Unauthenticated(why) => Err(Error::new(Cause::Unauthenticated, *why)),
+            Caller::Unauthenticated(reason) => Err(Error::new(Cause::Unauthenticated, *reason)),
             Caller::User(user) => Ok(Some(user)),
         }
     }

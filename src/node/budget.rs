@@ -68,8 +68,8 @@ pub struct Reservation(Option<OwnedSemaphorePermit>);
 pub struct PoolExhausted;
 
 impl From<PoolExhausted> for Error {
-    fn from(full: PoolExhausted) -> Error {
-        Error::new(Cause::NoMemory, full.to_string())
+    fn from(exhausted: PoolExhausted) -> Error {
+        Error::new(Cause::NoMemory, exhausted.to_string())
     }
 }
 
@@ -131,19 +131,20 @@ impl Pool {
         Reservation(Some(permit.await.expect("the semaphore is never closed")))
     }
 
-    /// Grows or shrinks `share` to `count` units, capped at the pool's size. On error, `share` is unchanged.
-    pub fn resize(&self, share: &mut Reservation, count: usize) -> Result<(), PoolExhausted> {
-        let before = share.size();
+    /// Grows or shrinks `reservation` to `count` units, capped at the pool's size. On error, `reservation` is
+    /// unchanged.
+    pub fn resize(&self, reservation: &mut Reservation, count: usize) -> Result<(), PoolExhausted> {
+        let before = reservation.size();
         let after = count.min(self.size);
         if after > before {
-            match (&mut share.0, self.try_reserve(after - before)?.0) {
+            match (&mut reservation.0, self.try_reserve(after - before)?.0) {
                 (Some(permit), Some(more)) => permit.merge(more),
                 (permit, more) => *permit = more,
             }
         } else if after < before {
-            share.0 = share.0.take().and_then(|mut permit| permit.split(after));
+            reservation.0 = reservation.0.take().and_then(|mut permit| permit.split(after));
         }
-        invariant!(share.size() == after, "reservation of {before} was resized to {}, expected {after}", share.size());
+        invariant!(reservation.size() == after, "reservation of {before} was resized to {}, expected {after}", reservation.size());
         Ok(())
     }
 }

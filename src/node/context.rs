@@ -65,9 +65,9 @@ impl Context {
     pub async fn save_fencing_state(&self) -> Result<(), EngineError> {
         let versions = self.fencing().to_saved();
         self.address_book().versions = versions.clone();
-        let book = self.address_book().persistent_part();
+        let address_book = self.address_book().persistent_part();
         let saved = self.saved_address_book.address_book().clone();
-        if book == saved {
+        if address_book == saved {
             return Ok(());
         }
         let before = self.identity.durable_batch_count();
@@ -75,7 +75,7 @@ impl Context {
         // This write batch only recorded how many batches the peers have written, so leave it out of the batch count
         // that this node announces. Otherwise each peer would persist the new count, which raises its own, and idle
         // nodes would keep each other writing.
-        if book == (AddressBook { versions, ..saved }) {
+        if address_book == (AddressBook { versions, ..saved }) {
             self.identity.hide_batch_after(before);
         }
         Ok(())
@@ -106,9 +106,9 @@ impl Context {
 
     /// Starts a watchdog that exits the node if a disk operation hangs. Returns the handle for registering operations.
     pub fn start_watchdog(&self, name: &'static str) -> Watchdog {
-        let watch = Watchdog::default();
-        let task = watch.clone().run(self.env.clone(), self.config.limits.disk_stall_max);
+        let watchdog = Watchdog::default();
+        let task = watchdog.clone().run(self.env.clone(), self.config.limits.disk_stall_max);
         self.env.spawn_isolated(name, self.exit_on_error(task));
-        watch
+        watchdog
     }
 }

@@ -40,8 +40,8 @@ impl DiscoveryHandler {
             }
             "/health" if is_read => self.health(),
             "/members" | "/founding" | "/health" => {
-                let why = format!("{method} {path}: this path takes GET");
-                let mut response = refuse(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Unsupported, &why);
+                let reason = format!("{method} {path}: this path takes GET");
+                let mut response = refuse(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Unsupported, &reason);
                 response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
                 response
             }
@@ -75,8 +75,8 @@ impl DynHandler for DiscoveryHandler {
     }
 }
 
-fn refuse(status: StatusCode, code: ErrorCode, why: &str) -> Response {
-    json(status, &Written { key: "", error: why, code: Some(code), next_number: None })
+fn refuse(status: StatusCode, code: ErrorCode, reason: &str) -> Response {
+    json(status, &Written { key: "", error: reason, code: Some(code), next_number: None })
 }
 
 fn json(status: StatusCode, body: &impl Serialize) -> Response {

@@ -40,7 +40,7 @@
 //!   `strangers_are_refused_and_nothing_changes`);
 //! - a node that a running cluster has contacted never bootstraps another cluster (check R);
 //! - the node exits if its disk fails or hangs, whereas corruption is handled by [`corruption`] (test
-//!   `a_read_that_hangs_is_noticed`, check `stopped`).
+//!   `watchdog_detects_a_hung_read`, check `stopped`).
 
 mod accept_delay;
 pub mod access;
@@ -119,7 +119,7 @@ pub enum NodeError {
     #[error("{0}")]
     StoreRemoved(String),
     /// A file is corrupt, and other nodes have its data. The caller should restart the node immediately.
-    #[error("disk: {why}")]
+    #[error("disk: {reason}")]
     Corrupt {
         /// The message of the error that revealed the corruption.
         why: String,
@@ -135,8 +135,8 @@ impl NodeError {
     }
 
     /// Creates the error for a store whose registration or heartbeat Prophet has rejected.
-    fn rejected_by_prophet(cause: Option<ProphetRefusal>, why: &str) -> NodeError {
-        let text = format!("Prophet refuses: {why}");
+    fn rejected_by_prophet(cause: Option<ProphetRefusal>, reason: &str) -> NodeError {
+        let text = format!("Prophet refuses: {reason}");
         if cause == Some(ProphetRefusal::StoreRemoved) {
             NodeError::StoreRemoved(text)
         } else {
@@ -153,7 +153,7 @@ impl From<EngineError> for NodeError {
     fn from(error: EngineError) -> Self {
         match error {
             EngineError::UnsupportedFormat { .. } => NodeError::Start(error.to_string()),
-            EngineError::CorruptFile(fault, why) => NodeError::BadFile(fault, why),
+            EngineError::CorruptFile(fault, reason) => NodeError::BadFile(fault, reason),
             // A mere read error also marks a value as corrupt, so this error does not prove that its bytes are wrong.
             EngineError::CorruptValue(_) => NodeError::BadFile(
                 ReadFault::Unreadable,

@@ -96,7 +96,7 @@ async fn run_node(
     let config = options.config.clone();
     run_until_exit(env, options, protocols, stop)
         .await
-        .map_err(|error| fencing_errors::add_founding_warning(&config, error))
+        .map_err(|error| fencing_errors::add_bootstrap_warning(&config, error))
 }
 
 async fn run_until_exit(
@@ -110,16 +110,16 @@ async fn run_until_exit(
     let delayed = SignalSender::new();
     let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
     let mut keeper = DataDirKeeper::new(&env, &options.config);
-    let Some(folder) = keeper.open(options.build, &stop).await? else { return Ok(()) };
-    let mut node = Node::start(env, options, protocols, folder, &keeper, closing, fatal).await?;
+    let Some(data_dir) = keeper.open(options.build, &stop).await? else { return Ok(()) };
+    let mut node = Node::start(env, options, protocols, data_dir, &keeper, closing, fatal).await?;
     let context = node.context.clone();
     let disk_state = node.disk_state.clone();
     let (report_failure, failure) = oneshot::channel();
     let (report_end, mut ended) = mpsc::channel(1);
     // The `DataDirKeeper` gets its own task because its I/O may hang on a stalled disk, and this task must still be
     // able to exit the node.
-    let keeping = keeper.run(context.clone(), disk_state.clone(), failure);
-    context.env.spawn("keep the data folder", async move { drop(report_end.try_send(keeping.await)) });
+    let keeper_task = keeper.run(context.clone(), disk_state.clone(), failure);
+    context.env.spawn("keep the data folder", async move { drop(report_end.try_send(keeper_task.await)) });
     tokio::select! {
         biased;
         Some(error) = failed.recv() => {
@@ -166,7 +166,7 @@ impl Node {
         env: Platform,
         options: NodeOptions,
         protocols: Protocols,
-        mut folder: DataDir,
+        mut data_dir: DataDir,
         keeper: &DataDirKeeper,
         stop: StopSignal,
         fatal: mpsc::Sender<NodeError>,
@@ -174,9 +174,9 @@ impl Node {
         let NodeOptions { mut config, http_address, build } = options;
         // A member stays a member until it is explicitly removed. Otherwise shortening `peers` could cost Prophet its
         // quorum.
-        config.prophet.prophet_node |= matches!(folder.record.membership, Membership::Member(_));
-        stale_copy::skip_disowned_incarnations(&env, &config, &mut folder).await?;
-        let identity = folder.identity();
+        config.prophet.prophet_node |= matches!(data_dir.record.membership, Membership::Member(_));
+        stale_copy::skip_disowned_incarnations(&env, &config, &mut data_dir).await?;
+        let identity = data_dir.identity();
         log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
         config.http_address = Some(http_address.clone());
         let ports = open_ports(&env, &config, protocols).await?;
@@ -185,7 +185,7 @@ impl Node {
             .map_err(|e| NodeError::Start(e.to_string()))?;
         let (local, local_calls) = mpsc::channel(LOCAL_CALL_QUEUE_LEN);
         let rpc = Rpc::new(env.clone(), network.clone(), config.addr_advertise_client.clone(), local);
-        let address_book = Arc::new(Mutex::new(folder.address_book.clone()));
+        let address_book = Arc::new(Mutex::new(data_dir.address_book.clone()));
         let prophet = ProphetClient::new(
             env.clone(),
             rpc.clone(),
@@ -195,30 +195,30 @@ impl Node {
         );
         let router = Router::new(env.clone(), rpc.clone(), prophet.clone(), address_book.clone(), &config);
         router.node_status().upgrade.begin(build, config.hold_upgrade);
-        let is_forming = folder.is_forming;
+        let is_forming = data_dir.is_forming;
         if is_forming {
             if config.waits_for_replicas {
                 router.node_status().refuse_reads_too(env.now());
             }
             router.node_status().refuse_writes(forming::NOT_JOINED_REASON);
         }
-        let own_versions = folder.record.versions.clone();
-        let asked = SignalSender::new();
+        let own_versions = data_dir.record.versions.clone();
+        let may_start_sender = SignalSender::new();
         let clock = env.clone();
-        let access = AccessControl::new(&config.security, folder.known_users());
+        let access = AccessControl::new(&config.security, data_dir.known_users());
         let access = Arc::new(access.with_node(router.node_status().clone(), move || clock.unix_time()));
         let metrics = Arc::<Metrics>::default();
         let browsers = port::BrowserGuard::new(&config, Some(access.clone()));
         let services =
             ClientServices::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
         let issuers = services.watches.issuers.clone();
-        issuers.set_own(own_versions.iter().map(|own| TokenIssuer::new(folder.record.node, own.incarnation)).collect());
-        let disk_state = Arc::new(DiskState::new(folder.prophet.clone()));
-        let fencing = Mutex::new(folder.new_fencing(&config));
-        let saved_address_book = SavedAddressBook::new(folder.address_book.clone());
-        let engine = folder.engine.clone();
-        let policy = folder.policy.clone();
-        let folder = Arc::new(AsyncMutex::new(folder));
+        issuers.set_own(own_versions.iter().map(|own| TokenIssuer::new(data_dir.record.node, own.incarnation)).collect());
+        let disk_state = Arc::new(DiskState::new(data_dir.prophet.clone()));
+        let fencing = Mutex::new(data_dir.new_fencing(&config));
+        let saved_address_book = SavedAddressBook::new(data_dir.address_book.clone());
+        let engine = data_dir.engine.clone();
+        let policy = data_dir.policy.clone();
+        let data_dir = Arc::new(AsyncMutex::new(data_dir));
         let (store, prophet): (StoreMailbox, ProphetMailbox) =
             (Mailbox::new(network.clone()), Mailbox::new(network.clone()));
         let context = Arc::new(Context {
@@ -242,21 +242,21 @@ impl Node {
             context.env.observe(&TraceEvent::UsersApplied { hash: User::hash_all(&users) });
         }
         let users = PolicySync::new(context.clone(), access.clone(), policy);
-        let moved = address_change::restrict_if_moved(&context, &folder).await?;
+        let moved = address_change::restrict_if_moved(&context, &data_dir).await?;
         sampler::start(&context);
         let (cluster_contact, contacted) = watch::channel(None);
         let client = HeartbeatClient {
             context: context.clone(),
             store: store.clone(),
-            data_dir: folder.clone(),
+            data_dir: data_dir.clone(),
             users: users.clone(),
         };
         let (discovery, discovered) = {
-            let folder = folder.lock().await;
+            let data_dir = data_dir.lock().await;
             watch::channel(restore::begin(
                 &context,
-                &folder,
-                client.initial_store_info(folder.record.store, folder.record.version),
+                &data_dir,
+                client.initial_store_info(data_dir.record.store, data_dir.record.version),
             )?)
         };
         let seal = Seal {
@@ -266,8 +266,8 @@ impl Node {
             address_book: address_book.clone(),
             discovered: discovered.clone(),
         };
-        let seal_of_calls = seal.clone();
-        rpc.call_prophet_locally_while(move || seal_of_calls.is_sealed());
+        let rpc_seal = seal.clone();
+        rpc.call_prophet_locally_while(move || rpc_seal.is_sealed());
         let env = context.env.clone();
         let limits = context.config.limits.clone();
         let transactions = services.transactions.clone();
@@ -277,7 +277,7 @@ impl Node {
         let handles = NodeHandles { gateway: &gateway, config: &context.config, router: &context.router };
         let services: Vec<_> = protocols.iter().map(|protocol| protocol.start(&handles)).collect();
         let peers = DialledPeers::default();
-        let may_start = asked.signal();
+        let may_start = may_start_sender.signal();
         let disk_requests =
             DiskRequestHandler { context: context.clone(), disk_state: disk_state.clone(), store: store.clone() };
         let health_reporter =
@@ -304,15 +304,15 @@ impl Node {
         context.env.spawn("dispatch", dispatcher.run(events, local_calls));
         let watch = peers.clone().watch(context.env.clone(), context.network.clone(), address_book);
         context.env.spawn("judge peers", watch);
-        let ask = run_startup_checks(context.clone(), folder.clone(), peers, moved, discovered.clone(), asked);
-        context.spawn("ask whether this is an old copy", ask);
+        let startup_checks = run_startup_checks(context.clone(), data_dir.clone(), peers, moved, discovered.clone(), may_start_sender);
+        context.spawn("ask whether this is an old copy", startup_checks);
         if context.config.prophet.prophet_node {
             serve_discovery(&context, &discovered, stop.clone()).await?;
             let inbox = prophet.open(&context.config);
             let task = ProphetTask {
                 context: context.clone(),
                 prophet: prophet.clone(),
-                data_dir: folder.clone(),
+                data_dir: data_dir.clone(),
                 may_start: may_start.clone(),
                 cluster_contact: contacted,
                 discovery,
@@ -341,14 +341,14 @@ impl Node {
         }
         context.env.spawn("rejoin", rejoin::watch(context.clone()));
         context.env.spawn("isolation", isolation::watch(context.router.clone()));
-        let owner = PortContext {
+        let port_context = PortContext {
             limits,
             status: context.status().clone(),
             metrics: context.metrics.clone(),
             browsers,
             stop: stop.clone(),
         };
-        let clients_drained = serve_ports(&context, &services, ports, &owner);
+        let clients_drained = serve_ports(&context, &services, ports, &port_context);
         let scheme = if context.config.security.has_tls() { "https" } else { "http" };
         let console = format!("{scheme}://{}/ui/", context.config.console_address().unwrap_or(http_address));
         context.env.spawn("first ready", log_when_ready(context.env.clone(), context.router.clone(), console));
@@ -395,7 +395,7 @@ impl Node {
 /// restore is pending, and no peer has reported that the data directory is a stale copy.
 async fn run_startup_checks(
     context: Arc<Context>,
-    folder: SharedDataDir,
+    data_dir: SharedDataDir,
     peers: DialledPeers,
     moved: Option<address_change::PendingMove>,
     discovered: watch::Receiver<DiscoveredMembers>,
@@ -403,7 +403,7 @@ async fn run_startup_checks(
 ) -> Result<(), NodeError> {
     let prepared = async {
         if let Some(moved) = moved {
-            moved.decide(&context, &folder).await?;
+            moved.decide(&context, &data_dir).await?;
         }
         if context.network.allowed().is_set() {
             context.spawn("keep the allow-list", address_change::maintain_allow_list(context.clone(), discovered));
@@ -442,8 +442,8 @@ async fn serve_discovery(
 /// Waits until the node is ready, then logs the startup time and the URL of the web console.
 async fn log_when_ready(env: Platform, router: Router, console: String) {
     let began = env.now();
-    let is_stray = || router.node_status().check_peers().is_some_and(|check| check.is_required);
-    while router.ready().is_err() || router.node_status().why_writes_refused().is_some() || is_stray() {
+    let is_in_minority_cluster = || router.node_status().check_peers().is_some_and(|check| check.is_required);
+    while router.ready().is_err() || router.node_status().why_writes_refused().is_some() || is_in_minority_cluster() {
         env.sleep(READY_POLL_INTERVAL).await;
     }
     log::info!(console, "ready after {:.1?}", env.now().since(began));
@@ -468,18 +468,18 @@ fn serve_ports(
     context: &Arc<Context>,
     services: &[Arc<dyn Service>],
     ports: Vec<Option<Port>>,
-    owner: &PortContext,
+    port_context: &PortContext,
 ) -> mpsc::Receiver<()> {
     let mut for_clients = Vec::new();
     for (service, port) in services.iter().zip(ports) {
         if service.serves_clients() {
-            for_clients.push(service.clone().serve(port, owner.clone()));
+            for_clients.push(service.clone().serve(port, port_context.clone()));
         } else if port.is_some() {
-            context.env.spawn("monitoring", service.clone().serve(port, owner.clone()));
+            context.env.spawn("monitoring", service.clone().serve(port, port_context.clone()));
         }
     }
     let (done, drained) = mpsc::channel(1);
-    let accepting = accept_delay::wait_until_accepting(context.clone(), owner.stop.clone());
+    let accepting = accept_delay::wait_until_accepting(context.clone(), port_context.stop.clone());
     context.env.spawn("clients", async move {
         accepting.await;
         join_all(for_clients).await;

@@ -53,8 +53,8 @@ pub fn put_envelope(out: &mut Vec<u8>, envelope: &Envelope) {
 }
 
 /// Appends a refusal frame, which tells the peer why its connection is rejected, to `out`. A long reason is truncated.
-pub fn put_refusal(out: &mut Vec<u8>, why: &str) {
-    put(out, REFUSAL, &why.as_bytes()[..why.floor_char_boundary(REASON_BYTES_MAX)]);
+pub fn put_refusal(out: &mut Vec<u8>, reason: &str) {
+    put(out, REFUSAL, &reason.as_bytes()[..reason.floor_char_boundary(REASON_BYTES_MAX)]);
 }
 
 /// Appends a goodbye frame, which tells the peer that this node is shutting down, to `out`.
@@ -81,14 +81,14 @@ fn put_with(out: &mut Vec<u8>, kind: u8, append_content: impl FnOnce(&mut Vec<u8
     header.copy_from_slice([length, checksum(length, payload).to_le_bytes()].as_flattened());
 }
 
-/// Removes and decodes the first frame of a connection. An invalid frame is reported as [`LinkRefusal::NotAPeer`], since
-/// the sender probably speaks another protocol.
+/// Removes and decodes the first frame of a connection. An invalid frame is reported as [`LinkRefusal::NotAPeer`],
+/// since the sender probably speaks another protocol.
 pub fn take_first_frame(input: &mut BytesMut) -> Result<Option<Frame>, LinkRefusal> {
     match take_frame(input, FIRST_FRAME_BYTES_MAX) {
         Err(LinkRefusal::TooLong { .. } | LinkRefusal::ChecksumMismatch | LinkRefusal::Malformed(_)) => {
             Err(LinkRefusal::NotAPeer)
         }
-        taken => taken,
+        result => result,
     }
 }
 
@@ -99,7 +99,7 @@ pub fn take_frame(input: &mut BytesMut, bytes_max: u64) -> Result<Option<Frame>,
     };
     let [l0, l1, l2, l3, c0, c1, c2, c3] = *header;
     let length = [l0, l1, l2, l3];
-    let announced = u32::from_le_bytes([c0, c1, c2, c3]);
+    let expected_checksum = u32::from_le_bytes([c0, c1, c2, c3]);
     let bytes = u32::from_le_bytes(length);
     if u64::from(bytes) > bytes_max {
         return Err(LinkRefusal::TooLong { bytes: u64::from(bytes), bytes_max });
@@ -107,7 +107,7 @@ pub fn take_frame(input: &mut BytesMut, bytes_max: u64) -> Result<Option<Frame>,
     let Some(payload) = rest.get(..bytes as usize) else {
         return Ok(None);
     };
-    if checksum(length, payload) != announced {
+    if checksum(length, payload) != expected_checksum {
         return Err(LinkRefusal::ChecksumMismatch);
     }
     let frame = decode_payload(payload)?;

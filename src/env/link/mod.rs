@@ -8,10 +8,10 @@
 //!
 //! Invariants:
 //! - every delivered envelope follows an accepted hello and matches it (test `nothing_comes_before_the_hello`);
-//! - a frame is decoded only when it is complete and its checksum matches (test `a_flipped_bit_never_passes`);
+//! - a frame is decoded only when it is complete and its checksum matches (test `a_flipped_bit_is_always_detected`);
 //! - a frame's declared length is checked against the limit first, and memory grows only with the bytes received
 //!   (test `an_announced_length_allocates_nothing`);
-//! - a link that has returned a [`CloseReason`] stays closed (test `a_flipped_bit_never_passes`).
+//! - a link that has returned a [`CloseReason`] stays closed (test `a_flipped_bit_is_always_detected`).
 //!
 //! The link sends no keep-alives. Raft heartbeats detect an unresponsive peer, and [`super::real`] relies on the kernel
 //! to close dead connections.
@@ -106,11 +106,11 @@ impl Link {
 
     /// Decodes the next event, or returns `None` if more bytes are needed. `ours` is this node's current identity.
     pub fn next(&mut self, ours: &Identity) -> Result<Option<LinkEvent>, CloseReason> {
-        if let Some(verdict) = &self.close_reason {
-            return Err(verdict.clone());
+        if let Some(reason) = &self.close_reason {
+            return Err(reason.clone());
         }
-        self.decode_next(ours).inspect_err(|verdict| {
-            self.close_reason = Some(verdict.clone());
+        self.decode_next(ours).inspect_err(|reason| {
+            self.close_reason = Some(reason.clone());
             self.input = BytesMut::new();
         })
     }
@@ -123,7 +123,7 @@ impl Link {
         match frame {
             None => Ok(None),
             Some(Frame::Hello(hello)) => self.on_hello(ours, hello).map(Some),
-            Some(Frame::Refusal(why)) => Err(CloseReason::RejectedByPeer(why)),
+            Some(Frame::Refusal(reason)) => Err(CloseReason::RejectedByPeer(reason)),
             Some(Frame::Goodbye(goodbye)) => Err(CloseReason::PeerShutdown(goodbye)),
             Some(Frame::Envelope(envelope)) => {
                 let peer = self.peer.as_ref().ok_or(LinkRefusal::NoHello)?;

@@ -57,21 +57,21 @@ fn link() -> Link {
 
 /// Feeds `chunks` to `link`. Returns the decoded events, and the reason if the link closed.
 fn feed<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<LinkEvent>, Option<CloseReason>) {
-    let mut heard = Vec::new();
+    let mut events = Vec::new();
     for chunk in chunks {
         link.input().extend_from_slice(chunk);
         loop {
             match link.next(&OURS) {
-                Ok(Some(event)) => heard.push(event),
+                Ok(Some(event)) => events.push(event),
                 Ok(None) => break,
-                Err(verdict) => {
-                    assert_eq!(link.next(&OURS), Err(verdict.clone()), "a closed link must stay closed");
-                    return (heard, Some(verdict));
+                Err(close_reason) => {
+                    assert_eq!(link.next(&OURS), Err(close_reason.clone()), "a closed link must stay closed");
+                    return (events, Some(close_reason));
                 }
             }
         }
     }
-    (heard, None)
+    (events, None)
 }
 
 fn refusal(bytes: &[u8]) -> LinkRefusal {
@@ -87,13 +87,13 @@ fn values() -> impl Strategy<Value = Vec<Vec<u8>>> {
 
 proptest! {
     #[test]
-    fn decoding_is_independent_of_chunking(values in values(), cuts in prop::collection::vec(1usize..50, 1..100)) {
+    fn decoding_is_independent_of_chunking(values in values(), chunk_sizes in prop::collection::vec(1usize..50, 1..100)) {
         let bytes = peer_bytes(&values);
         let mut chunks = Vec::new();
 let mut rest = bytes.as_slice();
-        for cut in cuts.iter().cycle() {
+        for length in chunk_sizes.iter().cycle() {
             if rest.is_empty() { break }
-            let (chunk, more) = rest.split_at((*cut).min(rest.len()));
+            let (chunk, more) = rest.split_at((*length).min(rest.len()));
             chunks.push(chunk);
             rest = more;
         }
@@ -101,27 +101,27 @@ let mut rest = bytes.as_slice();
     }
 
     #[test]
-    fn a_flipped_bit_never_passes(values in values(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
+    fn a_flipped_bit_is_always_detected(values in values(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
         let mut bytes = peer_bytes(&values);
         let at = at.index(bytes.len());
         bytes[at] ^= 1u8 << bit;
         let complete = expected_events(&values);
         let mut link = link();
-        let (heard, verdict) = feed(&mut link, [bytes.as_slice()]);
-        prop_assert!(heard.len() < complete.len() && complete.starts_with(&heard));
+        let (events, close_reason) = feed(&mut link, [bytes.as_slice()]);
+        prop_assert!(events.len() < complete.len() && complete.starts_with(&events));
         // The link stays open only if the flipped bit increased a frame's length field. The link then waits for more
         // bytes, and the frame's checksum will fail once they arrive.
-        prop_assert!(verdict.is_some() || !link.input.is_empty());
+        prop_assert!(close_reason.is_some() || !link.input.is_empty());
     }
 
     #[test]
     fn truncated_frames_are_not_decoded(values in values(), at in any::<prop::sample::Index>()) {
         let bytes = peer_bytes(&values);
-        let cut = at.index(bytes.len());
+        let length = at.index(bytes.len());
         let complete = expected_events(&values);
-        let (heard, verdict) = feed(&mut link(), [&bytes[..cut]]);
-        prop_assert!(heard.len() < complete.len() && complete.starts_with(&heard));
-        prop_assert_eq!(verdict, None);
+        let (events, close_reason) = feed(&mut link(), [&bytes[..length]]);
+        prop_assert!(events.len() < complete.len() && complete.starts_with(&events));
+        prop_assert_eq!(close_reason, None);
     }
 
     #[test]
@@ -133,8 +133,8 @@ let mut rest = bytes.as_slice();
     fn random_payload_in_a_valid_frame_closes_the_link(kind in 0u8..5, noise in prop::collection::vec(any::<u8>(), 0..200)) {
         let mut bytes = peer_bytes(&[]);
         frame::put(&mut bytes, kind, &noise);
-        let (heard, verdict) = feed(&mut link(), [bytes.as_slice()]);
-        prop_assert!(verdict.is_some() && heard.len() == 1);
+        let (events, close_reason) = feed(&mut link(), [bytes.as_slice()]);
+        prop_assert!(close_reason.is_some() && events.len() == 1);
     }
 
     #[test]
@@ -146,10 +146,10 @@ let mut rest = bytes.as_slice();
 
 #[test]
 fn largest_envelope_header_fits_the_overhead() {
-    let most =
+    let largest =
         Identity { node: NodeToken(u64::MAX), store: StoreId(u64::MAX), incarnation: Incarnation(u64::MAX), ..OURS };
     let body = body(1, b"value");
-    let mut envelope = EnvelopeStamper::default().envelope(&most, u64::MAX, Incarnation(u64::MAX), body.clone());
+    let mut envelope = EnvelopeStamper::default().envelope(&largest, u64::MAX, Incarnation(u64::MAX), body.clone());
     envelope.seq = u64::MAX;
     let mut out = Vec::new();
     put_envelope(&mut out, &envelope);
@@ -211,21 +211,21 @@ fn envelope_of_another_incarnation_is_rejected() {
 
 #[test]
 fn second_hello_may_only_fill_in_missing_ids() {
-    let young = Identity { cluster: ClusterId::NONE, store: StoreId::NONE, ..THEIRS };
+    let unregistered = Identity { cluster: ClusterId::NONE, store: StoreId::NONE, ..THEIRS };
     let send = |hellos: &[Identity]| {
         let mut bytes = Vec::new();
         hellos.iter().for_each(|identity| put_hello(&mut bytes, &Hello::new(*identity, Channel::Client)));
         bytes
     };
-    assert_eq!(feed(&mut link(), [send(&[young, THEIRS]).as_slice()]).1, None);
-    assert_eq!(refusal(&send(&[THEIRS, young])), LinkRefusal::InconsistentHello);
+    assert_eq!(feed(&mut link(), [send(&[unregistered, THEIRS]).as_slice()]).1, None);
+    assert_eq!(refusal(&send(&[THEIRS, unregistered])), LinkRefusal::InconsistentHello);
     assert_eq!(
-        refusal(&send(&[young, Identity { incarnation: Incarnation(8), ..young }])),
+        refusal(&send(&[unregistered, Identity { incarnation: Incarnation(8), ..unregistered }])),
         LinkRefusal::InconsistentHello
     );
-    assert_eq!(refusal(&send(&[young, identity(3, 9, 7)])), LinkRefusal::InconsistentHello);
+    assert_eq!(refusal(&send(&[unregistered, identity(3, 9, 7)])), LinkRefusal::InconsistentHello);
     let foreign = Identity { cluster: ClusterId(5), ..THEIRS };
-    assert_eq!(refusal(&send(&[young, foreign])), LinkRefusal::Cluster { ours: OURS.cluster, theirs: ClusterId(5) });
+    assert_eq!(refusal(&send(&[unregistered, foreign])), LinkRefusal::Cluster { ours: OURS.cluster, theirs: ClusterId(5) });
 }
 
 #[test]
@@ -237,31 +237,31 @@ fn long_refusal_is_truncated_and_delivered() {
 
 #[test]
 fn the_hello_decides_whether_a_peer_is_accepted() {
-    let judge = |ours: Identity, theirs: Identity| {
+    let check = |ours: Identity, theirs: Identity| {
         super::check_hello(&ours, &Hello::new(theirs, Channel::Client), &[Channel::Client])
     };
-    assert_eq!(judge(OURS, THEIRS), Ok(()));
-    assert_eq!(judge(OURS, THEIRS), Ok(()));
+    assert_eq!(check(OURS, THEIRS), Ok(()));
+    assert_eq!(check(OURS, THEIRS), Ok(()));
     let foreign = identity(3, 5, 1);
-    assert_eq!(judge(OURS, foreign), Err(LinkRefusal::Cluster { ours: ClusterId(9), theirs: ClusterId(5) }));
-    assert_eq!(judge(identity(1, 0, 4), foreign), Ok(()));
-    assert_eq!(judge(OURS, identity(4, 0, 1)), Ok(()));
-    assert_eq!(judge(OURS, identity(0, 9, 1)), Err(LinkRefusal::MissingIdentity));
-    assert_eq!(judge(OURS, identity(4, 9, 0)), Err(LinkRefusal::MissingIdentity));
-    assert_eq!(judge(OURS, identity(2, 9, 6)), Ok(()), "a stale copy must reach the fencing check");
-    assert_eq!(judge(OURS, identity(2, 9, 8)), Ok(()));
+    assert_eq!(check(OURS, foreign), Err(LinkRefusal::Cluster { ours: ClusterId(9), theirs: ClusterId(5) }));
+    assert_eq!(check(identity(1, 0, 4), foreign), Ok(()));
+    assert_eq!(check(OURS, identity(4, 0, 1)), Ok(()));
+    assert_eq!(check(OURS, identity(0, 9, 1)), Err(LinkRefusal::MissingIdentity));
+    assert_eq!(check(OURS, identity(4, 9, 0)), Err(LinkRefusal::MissingIdentity));
+    assert_eq!(check(OURS, identity(2, 9, 6)), Ok(()), "a stale copy must reach the fencing check");
+    assert_eq!(check(OURS, identity(2, 9, 8)), Ok(()));
 
-    assert_eq!(judge(OURS, OURS), Ok(()));
+    assert_eq!(check(OURS, OURS), Ok(()));
     let newer = LinkRefusal::Superseded { node: NodeToken(1), incarnation: Incarnation(4), newer: Incarnation(5) };
-    assert_eq!(judge(OURS, identity(1, 9, 5)), Err(newer));
-    assert_matches!(judge(OURS, identity(1, 9, 3)), Err(LinkRefusal::OldIncarnation { .. }));
+    assert_eq!(check(OURS, identity(1, 9, 5)), Err(newer));
+    assert_matches!(check(OURS, identity(1, 9, 3)), Err(LinkRefusal::OldIncarnation { .. }));
     let hello = Hello::new(THEIRS, Channel::Raft);
     let refused = super::check_hello(&OURS, &hello, &[Channel::Client]);
     assert_eq!(refused, Err(LinkRefusal::Channel(Channel::Raft)));
 }
 
 #[test]
-fn a_goodbye_arrives() {
+fn goodbye_frame_closes_the_link() {
     let goodbye = matrixkv_base::wire::Goodbye { last_accepted_seq: 12 };
     let mut bytes = Vec::new();
     frame::put_goodbye(&mut bytes, goodbye);

@@ -65,9 +65,9 @@ impl Disk for RealDisk {
         fs::create_dir_all(dir).map_err(|error| path_error("create", dir, error))?;
         // Sync the parent of each new directory. Otherwise a power failure could lose the directory entry, and with it
         // all data in the directory.
-        let above = dir.ancestors().skip(1).take(new);
-        above.map(|above| if above.as_os_str().is_empty() { Path::new(".") } else { above }).try_for_each(|above| {
-            match self.sync_dir(above) {
+        let parent = dir.ancestors().skip(1).take(new);
+        parent.map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent }).try_for_each(|parent| {
+            match self.sync_dir(parent) {
                 // Syncing a directory requires read permission, which the user may lack for a parent.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
                 synced => synced,
@@ -76,12 +76,12 @@ impl Disk for RealDisk {
     }
 
     fn make_private(&self, path: &Path) {
-        let made = fs::metadata(path).and_then(|found| match found.mode() & GROUP_AND_OTHER_BITS {
+        let result = fs::metadata(path).and_then(|found| match found.mode() & GROUP_AND_OTHER_BITS {
             0 => Ok(()),
             _ => fs::set_permissions(path, fs::Permissions::from_mode(found.mode() & !GROUP_AND_OTHER_BITS)),
         });
         // Only warn: a volume may belong to another user or not support permissions, and is still usable.
-        if let Err(error) = made {
+        if let Err(error) = result {
             log::warn!("other users may be able to read {}: cannot change its mode: {error}", path.display());
         }
     }
@@ -165,8 +165,8 @@ impl Disk for RealDisk {
         let metadata = fs::metadata(dir).ok()?;
         // Include the boot id: a clone of the whole volume has the same inodes, and on another machine it may have the
         // same device number too.
-        let place = format!("{} {} {}", os::boot_id()?, metadata.dev(), metadata.ino());
-        Some(xxhash_rust::xxh3::xxh3_64(place.as_bytes()))
+        let location = format!("{} {} {}", os::boot_id()?, metadata.dev(), metadata.ino());
+        Some(xxhash_rust::xxh3::xxh3_64(location.as_bytes()))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {

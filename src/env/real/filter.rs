@@ -47,14 +47,14 @@ pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: PortKind) {
     tokio::spawn(async move {
         // Wait for the request first, since HTTP clients discard a response that arrives before they have sent it.
         let _ = timeout(LINGER_TIMEOUT, stream.read(&mut [0])).await;
-        let farewell = async {
+        let send_and_drain = async {
             stream.write_all(&refusal).await?;
             stream.shutdown().await?;
             // Drain the socket. Closing it with unread data sends a TCP reset, which could make the client lose the
             // refusal.
             copy(&mut stream.take(LINGER_BYTES_MAX), &mut sink()).await
         };
-        let _ = timeout(LINGER_TIMEOUT, farewell).await;
+        let _ = timeout(LINGER_TIMEOUT, send_and_drain).await;
         drop(permit);
     });
 }

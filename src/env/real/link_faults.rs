@@ -86,23 +86,23 @@ impl LinkFaults {
 
     /// Applies `command`. Fails if its sequence number is stale, or if it would exceed [`LINKS_MAX`].
     pub fn apply(&self, command: &Command) -> Result<(), String> {
-        let mut all = self.table();
-        if command.number <= all.last_command {
-            return Err(format!("number: {}, must be above {}", command.number, all.last_command));
+        let mut table = self.table();
+        if command.number <= table.last_command {
+            return Err(format!("number: {}, must be above {}", command.number, table.last_command));
         }
-        let named = command.cuts.keys().chain(&command.reset).filter(|address| !all.links.contains_key(*address));
-        let links = all.links.len() + named.count();
+        let new_addresses = command.cuts.keys().chain(&command.reset).filter(|address| !table.links.contains_key(*address));
+        let links = table.links.len() + new_addresses.count();
         if links > LINKS_MAX {
             return Err(format!("cuts: {links} links, must be at most {LINKS_MAX}"));
         }
-        all.last_command = command.number;
+        table.last_command = command.number;
         for address in command.cuts.keys() {
-            all.link(address);
+            table.link(address);
         }
-        for (address, link) in &all.links {
+        for (address, link) in &table.links {
             link.set(command.cuts.get(address).copied().unwrap_or_default());
         }
-        command.reset.iter().for_each(|address| all.link(address).reset());
+        command.reset.iter().for_each(|address| table.link(address).reset());
         Ok(())
     }
 
@@ -201,15 +201,15 @@ impl LinkHandle {
         Self { link, number: STREAMS.fetch_add(1, Ordering::Relaxed), reset_count }
     }
 
-    /// Returns ready if data may flow in the direction `way`, and an error if the link was reset. The waker is
+    /// Returns ready if data may flow in the direction `direction`, and an error if the link was reset. The waker is
     /// registered even when ready, so that a task that then blocks on its socket is also woken when the link changes.
-    pub(super) fn poll_unblocked(&self, context: &Context<'_>, way: Direction) -> Poll<io::Result<()>> {
+    pub(super) fn poll_unblocked(&self, context: &Context<'_>, direction: Direction) -> Poll<io::Result<()>> {
         let mut state = self.link.state();
         if state.reset_count != self.reset_count {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionReset, "the link broke")));
         }
-        state.waiting.insert((self.number, way), context.waker().clone());
-        let is_cut = match way {
+        state.waiting.insert((self.number, direction), context.waker().clone());
+        let is_cut = match direction {
             Direction::Out => state.cut.out,
             Direction::In => state.cut.inward,
         };
@@ -220,7 +220,7 @@ impl LinkHandle {
 impl Drop for LinkHandle {
     fn drop(&mut self) {
         let mut state = self.link.state();
-        [Direction::Out, Direction::In].iter().for_each(|way| drop(state.waiting.remove(&(self.number, *way))));
+        [Direction::Out, Direction::In].iter().for_each(|direction| drop(state.waiting.remove(&(self.number, *direction))));
     }
 }
 
@@ -273,9 +273,9 @@ mod tests {
         assert!(receives_byte(&mut accepted).await, "outbound data must arrive after healing");
         accepted.write_all(b"d").await.unwrap();
         assert!(!receives_byte(&mut dialled).await, "inbound data must be blocked");
-        let mended = Command { number: 3, ..Command::default() };
-        let (heard, ()) = tokio::join!(receives_byte(&mut dialled), async { links.apply(&mended).unwrap() });
-        assert!(heard, "a reader that waits is woken when the link heals");
+        let heal = Command { number: 3, ..Command::default() };
+        let (has_received, ()) = tokio::join!(receives_byte(&mut dialled), async { links.apply(&heal).unwrap() });
+        assert!(has_received, "a reader that waits is woken when the link heals");
     }
 
     #[tokio::test]

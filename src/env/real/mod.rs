@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn generators_differ_and_time_grows() {
+    async fn rngs_differ_and_clock_advances() {
         let env = RealEnv::new();
         assert_ne!(env.rng().id(), env.rng().id());
         let before = env.now();

@@ -94,7 +94,7 @@ mod linux {
     }
 
     /// Sets `TCP_USER_TIMEOUT`, so that the connection is closed if sent data stay unacknowledged for `time`.
-    pub fn limit_unacknowledged(socket: BorrowedFd<'_>, time: Duration) -> Result<()> {
+    pub fn set_ack_timeout(socket: BorrowedFd<'_>, time: Duration) -> Result<()> {
         set_tcp_user_timeout(socket, time.as_millis() as u32)
     }
 
@@ -161,7 +161,7 @@ mod portable {
     }
 
     /// Does nothing. Keep-alive probes and request deadlines still detect a dead peer.
-    pub fn limit_unacknowledged(_: BorrowedFd<'_>, _: Duration) -> Result<()> {
+    pub fn set_ack_timeout(_: BorrowedFd<'_>, _: Duration) -> Result<()> {
         Ok(())
     }
 
@@ -196,7 +196,7 @@ mod tests {
             punch_hole,
             lacks_no_copy_on_write,
             set_no_copy_on_write,
-            limit_unacknowledged,
+            set_ack_timeout,
             route_socket,
             terminate_with_parent,
             tie_to_this_process,

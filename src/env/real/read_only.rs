@@ -53,10 +53,10 @@ impl ReadOnlyDisk {
         if let Some(known) = files.get(path) {
             return known.clone().ok_or_else(|| io::ErrorKind::NotFound.into());
         }
-        let below = open(OpenOptions::new().read(true), path)?;
-        let len = below.len()?;
+        let base_file = open(OpenOptions::new().read(true), path)?;
+        let len = base_file.len()?;
         let content =
-            Arc::new(Mutex::new(FileOverlay { base: Some(below), base_len: len, len, pages: BTreeMap::new() }));
+            Arc::new(Mutex::new(FileOverlay { base: Some(base_file), base_len: len, len, pages: BTreeMap::new() }));
         files.insert(path.to_owned(), Some(content.clone()));
         Ok(content)
     }
@@ -121,11 +121,11 @@ impl Disk for ReadOnlyDisk {
 impl FileOverlay {
     /// Fills `out` from the underlying file, padding with zeros beyond its visible length.
     fn read_base(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let there = self.base_len.saturating_sub(offset).min(out.len() as u64) as usize;
-        let (read, zeros) = out.split_at_mut(there);
+        let visible_len = self.base_len.saturating_sub(offset).min(out.len() as u64) as usize;
+        let (read, zeros) = out.split_at_mut(visible_len);
         zeros.fill(0);
         match &self.base {
-            Some(below) if there > 0 => below.read_at(offset, read),
+            Some(base_file) if visible_len > 0 => base_file.read_at(offset, read),
             _ => Ok(()),
         }
     }

@@ -9,7 +9,7 @@ use crate::{DnsCache, Platform};
 /// Resolves `address` (`host:port`) to socket addresses.
 pub(super) async fn resolve(
     env: &Platform,
-    names: &DnsCache<Vec<SocketAddr>>,
+    dns_cache: &DnsCache<Vec<SocketAddr>>,
     address: &str,
 ) -> io::Result<Vec<SocketAddr>> {
     if let Ok(socket) = address.parse() {
@@ -18,7 +18,7 @@ pub(super) async fn resolve(
     let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let (host, port) = parts.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "invalid socket address"))?;
     let any_port = (host.to_owned(), 0);
-    let mut sockets = names.resolve(env, host, async { Ok(lookup_host(any_port).await?.collect()) }).await?;
+    let mut sockets = dns_cache.resolve(env, host, async { Ok(lookup_host(any_port).await?.collect()) }).await?;
     sockets.iter_mut().for_each(|socket| socket.set_port(port));
     Ok(sockets)
 }

@@ -36,10 +36,10 @@ const ALERT_READ_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct RealStream {
     transport: StreamState,
     /// Whether nothing has been read yet. The first bytes reveal whether only one of the two sides uses TLS.
-    is_unread: bool,
+    is_before_first_read: bool,
     /// `Some` on an outbound TLS stream until its first write. Reads are blocked until that write, see
     /// [`Self::poll_first_read`]. The inner option holds the waker of a blocked reader.
-    early_reader: Option<Option<Waker>>,
+    reader_awaiting_first_write: Option<Option<Waker>>,
     /// Set if the handshake accepts any client certificate. The certificate then identifies a user only if this
     /// verifier reports it as valid.
     verifier: Option<Arc<OptionalCertVerifier>>,
@@ -114,7 +114,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl RealStream {
     fn new(transport: StreamState) -> Self {
-        Self { transport, is_unread: true, early_reader: None, verifier: None }
+        Self { transport, is_before_first_read: true, reader_awaiting_first_write: None, verifier: None }
     }
 
     pub(super) fn plain(tcp: Tcp) -> Self {
@@ -130,7 +130,7 @@ impl RealStream {
     }
 
     pub(super) fn dialled(stream: TlsStream<Tcp>) -> Self {
-        Self { early_reader: Some(None), ..Self::new(StreamState::Encrypted(Box::new(stream))) }
+        Self { reader_awaiting_first_write: Some(None), ..Self::new(StreamState::Encrypted(Box::new(stream))) }
     }
 
     /// Returns the common name in the peer's certificate, if the certificate is valid.
@@ -147,13 +147,13 @@ impl RealStream {
     /// read before its first write, because of hyper: if the server's rejection of our certificate arrived before the
     /// request was sent, hyper would discard it and report only a closed connection.
     fn poll_first_read(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if let Some(reader) = &mut self.early_reader {
+        if let Some(reader) = &mut self.reader_awaiting_first_write {
             *reader = Some(context.waker().clone());
             return Poll::Pending;
         }
         let before = buffer.filled().len();
         let read = ready!(ready!(self.poll_open(context))?.poll_read(context, buffer));
-        self.is_unread = false;
+        self.is_before_first_read = false;
         Poll::Ready(match (read, &self.transport) {
             (Ok(()), StreamState::Plain(tcp)) => detect_tls_peer(tcp, &buffer.filled()[before..]),
             (read, _) => read.map_err(|error| cause::certificate_rejection(&error).unwrap_or(error)),
@@ -163,7 +163,7 @@ impl RealStream {
     /// Returns the stream for writing once its handshake is complete, and wakes a reader that waited for the first
     /// write.
     fn poll_writable(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
-        self.early_reader.take().flatten().into_iter().for_each(Waker::wake);
+        self.reader_awaiting_first_write.take().flatten().into_iter().for_each(Waker::wake);
         self.poll_open(context)
     }
 
@@ -202,7 +202,7 @@ impl AsyncRead for RealStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.is_unread {
+        if self.is_before_first_read {
             return self.poll_first_read(context, buffer);
         }
         ready!(self.poll_open(context))?.poll_read(context, buffer)

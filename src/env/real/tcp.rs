@@ -169,8 +169,8 @@ fn set_socket_options(stream: &TcpStream, callers: CallerKind) {
     let _ = sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE);
     let _ = sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL);
     let _ = sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES);
-    let silence_max = if callers == CallerKind::Nodes { ACK_TIMEOUT } else { CLIENT_ACK_TIMEOUT };
-    let _ = super::os::limit_unacknowledged(stream.as_fd(), silence_max);
+    let ack_timeout = if callers == CallerKind::Nodes { ACK_TIMEOUT } else { CLIENT_ACK_TIMEOUT };
+    let _ = super::os::set_ack_timeout(stream.as_fd(), ack_timeout);
 }
 
 fn with_context(what: &str, error: io::Error) -> io::Error {

@@ -22,11 +22,11 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections at one address. A port that carries writes is closed when the node starts to shut down.
 pub(super) async fn accept(shared: Arc<NetworkState>, mut listener: Box<dyn Listener>, listen: Arc<ListenAddress>) {
-    let leaving = shared.shutting_down.signal();
+    let shutting_down = shared.shutting_down.signal();
     loop {
         tokio::select! {
             biased;
-            () = leaving.raised(), if listen.carries_writes() => return,
+            () = shutting_down.raised(), if listen.carries_writes() => return,
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => start(&shared, &listen, stream, from),
                 Err(error) => back_off(&shared, &listen, error).await,
@@ -58,11 +58,11 @@ async fn serve(slot: ConnectionSlot, listen: Arc<ListenAddress>, stream: Box<dyn
         Err(end) => end,
     };
     match end {
-        ConnectionEnd::Verdict(peer, verdict) => {
+        ConnectionEnd::Verdict(peer, close_reason) => {
             let address = format!("{}, from {from}", listen.address);
-            shared.report_refused(peer, &address, &listen.channels, &verdict).await;
+            shared.report_refused(peer, &address, &listen.channels, &close_reason).await;
         }
-        ConnectionEnd::Broken(why) => log::debug!(address = listen.address, from, why, "an accepted connection ended"),
+        ConnectionEnd::Broken(reason) => log::debug!(address = listen.address, from, reason, "an accepted connection ended"),
     }
 }
 

@@ -93,12 +93,12 @@ impl Connection {
         let (mut reader, stream) = tokio::io::split(stream);
         let mut writer = FrameWriter::new(stream, Hello::for_node(&shared.identity, channel));
         let mut link = Link::new(&[channel], shared.limits.frame_bytes_max);
-        let hear = async {
+        let handshake = async {
             writer.send_hello().await?;
             read_hello(shared, &mut reader, &mut link).await
         };
-        let heard = within(&shared.env, HELLO_TIMEOUT, hear).await.unwrap_or_else(|| Err(timeout_error()));
-        Self::finish_handshake(shared, reader, writer, link, heard.map(|(peer, _)| peer)).await
+        let handshake_result = within(&shared.env, HELLO_TIMEOUT, handshake).await.unwrap_or_else(|| Err(timeout_error()));
+        Self::finish_handshake(shared, reader, writer, link, handshake_result.map(|(peer, _)| peer)).await
     }
 
     /// Performs the handshake on an inbound stream: waits for the peer's hello, then sends ours.
@@ -112,15 +112,15 @@ impl Connection {
         // for that channel before it is sent.
         let mut writer = FrameWriter::new(stream, Hello::for_node(&shared.identity, Channel::Raft));
         let mut link = Link::new(channels, shared.limits.frame_bytes_max);
-        let hear = async {
+        let handshake = async {
             let (peer, channel) = read_hello(shared, &mut reader, &mut link).await?;
             writer.hello = Hello::for_node(&shared.identity, channel);
             writer.send_hello().await?;
             Ok(peer)
         };
-        let heard = within(&shared.env, HELLO_TIMEOUT, hear).await.unwrap_or_else(|| Err(timeout_error()));
+        let handshake_result = within(&shared.env, HELLO_TIMEOUT, handshake).await.unwrap_or_else(|| Err(timeout_error()));
         if let Err(end @ ConnectionEnd::Verdict(Some(peer), CloseReason::RejectPeer(link::LinkRefusal::Cluster { .. }))) =
-            &heard
+            &handshake_result
             && channels == [Channel::Member]
             && lock(&shared.cluster_to_inspect).take_if(|cluster| *cluster == peer.cluster).is_some()
         {
@@ -136,7 +136,7 @@ impl Connection {
             // cluster's next connection, so every connection from that cluster would be inspected.
             return Err(ConnectionEnd::Broken("the peer belongs to another cluster".into()));
         }
-        Self::finish_handshake(shared, reader, writer, link, heard).await
+        Self::finish_handshake(shared, reader, writer, link, handshake_result).await
     }
 
     /// Builds the connection if the handshake succeeded. Otherwise sends this side's refusal, if any, and fails.
@@ -145,9 +145,9 @@ impl Connection {
         mut reader: ReadHalf<Box<dyn ByteStream>>,
         writer: FrameWriter,
         link: Link,
-        heard: Result<Identity, ConnectionEnd>,
+        handshake_result: Result<Identity, ConnectionEnd>,
     ) -> Result<Self, ConnectionEnd> {
-        match heard {
+        match handshake_result {
             Ok(peer) => Ok(Self { reader, writer, link, peer }),
             Err(end) => {
                 writer.send_refusal(shared, &mut reader, &end).await;
@@ -174,7 +174,7 @@ impl Connection {
         let channel = writer.hello.channel;
         let end = {
             let mut reading = pin!(read(shared, &mut reader, &mut link, via, channel, writes));
-            let leaving = async {
+            let draining = async {
                 if matches!(via, ReplyPath::Accepted(_)) && channel.carries_writes() {
                     drain_on_shutdown(shared, writes, outbox).await;
                 }
@@ -182,7 +182,7 @@ impl Connection {
             };
             tokio::select! {
                 biased;
-                end = leaving => end,
+                end = draining => end,
                 // Poll the writer before the reader. The writer yields when the socket is full, whereas a busy reader
                 // could starve it. If the writer fails, keep reading briefly, since the peer may have sent the reason.
                 end = writer.run(shared, peer, outbox, writes) => {
@@ -191,11 +191,11 @@ impl Connection {
                 end = &mut reading => end,
             }
         };
-        if let ConnectionEnd::Verdict(_, left @ CloseReason::PeerShutdown(goodbye)) = &end {
+        if let ConnectionEnd::Verdict(_, close_reason @ CloseReason::PeerShutdown(goodbye)) = &end {
             let calls = writes.not_accepted(*goodbye);
             probe!(Routing, !calls.is_empty(), "a node that stops has not taken a write that was sent to it");
             shared.report(NetworkEvent::NotAccepted { calls }).await;
-            return ConnectionEnd::Broken(left.to_string());
+            return ConnectionEnd::Broken(close_reason.to_string());
         }
         writer.send_refusal(shared, &mut reader, &end).await;
         end
@@ -207,12 +207,12 @@ impl Connection {
 async fn drain_on_shutdown(shared: &NetworkState, writes: &WriteTracker, outbox: &Outbox) {
     shared.shutting_down.signal().raised().await;
     writes.close();
-    let answered = async {
+    let drained = async {
         while !writes.all_responded() {
             shared.env.sleep(DRAIN_POLL_INTERVAL).await;
         }
     };
-    within(&shared.env, DRAIN_TIMEOUT, answered).await;
+    within(&shared.env, DRAIN_TIMEOUT, drained).await;
     outbox.request_close();
 }
 
@@ -296,7 +296,7 @@ impl NetworkState {
     /// Decodes the next event of `link`, validating it against this node's current identity.
     fn next_event(&self, link: &mut Link) -> Result<Option<LinkEvent>, ConnectionEnd> {
         let event = link.next(&self.identity.get());
-        event.map_err(|verdict| ConnectionEnd::Verdict(link.claimed_identity(), verdict))
+        event.map_err(|reason| ConnectionEnd::Verdict(link.claimed_identity(), reason))
     }
 }
 
@@ -380,14 +380,14 @@ impl FrameWriter {
         if self.has_partial_frame {
             return;
         }
-        let farewell = async {
+        let send_and_drain = async {
             self.frames.clear();
             link::put_refusal(&mut self.frames, &refusal.to_string());
             self.write().await?;
             self.stream.shutdown().await?;
             tokio::io::copy(&mut reader.take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
         };
-        if within(&shared.env, LINGER_TIMEOUT, farewell).await.is_none() {
+        if within(&shared.env, LINGER_TIMEOUT, send_and_drain).await.is_none() {
             log::debug!(%refusal, "rejected peer did not close the connection in time");
         }
     }

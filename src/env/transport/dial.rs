@@ -49,9 +49,9 @@ impl Dialer {
                 Err(end) => {
                     // The first attempt after a lost connection is only a liveness check, so its failure does not
                     // increase the backoff.
-                    let was_a_look = std::mem::take(&mut was_up);
-                    let is_gone = was_a_look && matches!(end, ConnectionEnd::Broken(_));
-                    if !was_a_look {
+                    let was_liveness_check = std::mem::take(&mut was_up);
+                    let is_gone = was_liveness_check && matches!(end, ConnectionEnd::Broken(_));
+                    if !was_liveness_check {
                         self.record_failure(&end);
                     }
                     self.fail(end).await;
@@ -60,7 +60,7 @@ impl Dialer {
                         let address = self.address.clone();
                         self.shared.report(NetworkEvent::PeerGone { channel, address }).await;
                     }
-                    !was_a_look
+                    !was_liveness_check
                 }
             };
             let delay = if backs_off {
@@ -99,18 +99,18 @@ impl Dialer {
 
     async fn connect(&self) -> Result<Connection, ConnectionEnd> {
         let connect = within(&self.shared.env, CONNECT_TIMEOUT, self.shared.env.connect(&self.address));
-        let too_slow = || if self.shared.env.network().is_resolving(&self.address) { DNS_TIMED_OUT } else { TIMED_OUT };
-        let stream = connect.await.ok_or_else(|| ConnectionEnd::Broken(too_slow().into()))?;
+        let timeout_reason = || if self.shared.env.network().is_resolving(&self.address) { DNS_TIMED_OUT } else { TIMED_OUT };
+        let stream = connect.await.ok_or_else(|| ConnectionEnd::Broken(timeout_reason().into()))?;
         let stream = stream.map_err(|error| ConnectionEnd::Broken(describe_connect_error(&self.address, &error)))?;
         Connection::dialled(&self.shared, stream, self.channel).await
     }
 
     fn record_failure(&self, end: &ConnectionEnd) {
-        let why = match end {
-            ConnectionEnd::Verdict(_, verdict) => self.shared.explain(verdict),
-            ConnectionEnd::Broken(why) => why.clone(),
+        let reason = match end {
+            ConnectionEnd::Verdict(_, close_reason) => self.shared.explain(close_reason),
+            ConnectionEnd::Broken(reason) => reason.clone(),
         };
-        lock(&self.shared.failures).record_failure(self.shared.env.now(), self.channel, &self.address, why);
+        lock(&self.shared.failures).record_failure(self.shared.env.now(), self.channel, &self.address, reason);
     }
 
     /// Runs the connection until it closes. Returns true if it was lost, and false if this node closed it deliberately.
@@ -136,11 +136,11 @@ impl Dialer {
             self.shared.report(event).await;
         }
         match end {
-            ConnectionEnd::Verdict(peer, verdict) => {
-                self.shared.report_refused(peer, &self.address, &[], &verdict).await
+            ConnectionEnd::Verdict(peer, close_reason) => {
+                self.shared.report_refused(peer, &self.address, &[], &close_reason).await
             }
-            ConnectionEnd::Broken(why) => {
-                log::debug!(channel = ?self.channel, address = self.address, why, "not connected");
+            ConnectionEnd::Broken(reason) => {
+                log::debug!(channel = ?self.channel, address = self.address, reason, "not connected");
             }
         }
     }

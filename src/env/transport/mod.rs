@@ -93,7 +93,8 @@ struct NetworkState {
     write_connections: AtomicU64,
     /// Raised by [`Transport::leave`], when the node starts to shut down.
     shutting_down: SignalSender,
-    /// The foreign cluster whose next connection is inspected before it is rejected, see [`Transport::overhear`].
+    /// The foreign cluster whose next connection is inspected before it is rejected, see
+    /// [`Transport::inspect_next_connection`].
     cluster_to_inspect: Mutex<Option<ClusterId>>,
     failures: Mutex<FailureTable>,
     events: mpsc::Sender<NetworkEvent>,
@@ -215,7 +216,7 @@ impl Transport {
 
     /// Inspects the next [`Channel::Member`] connection from the foreign cluster `cluster` before rejecting it. If the
     /// peer sends a raft message, [`NetworkEvent::ForeignRaftMessage`] is reported.
-    pub fn overhear(&self, cluster: ClusterId) {
+    pub fn inspect_next_connection(&self, cluster: ClusterId) {
         *lock(&self.shared.cluster_to_inspect) = Some(cluster);
     }
 
@@ -233,13 +234,13 @@ impl Transport {
 impl NetworkState {
     /// Spawns `task`, and cancels it when the transport shuts down.
     fn spawn(self: &Arc<Self>, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let over = self.stopped.clone();
+        let stopped = self.stopped.clone();
         let events = self.events.clone();
         self.env.spawn(name, async move {
             tokio::select! {
                 biased;
                 // `stopped` is raised when the last clone of the transport is dropped.
-                () = over.raised() => {}
+                () = stopped.raised() => {}
                 () = events.closed() => {}
                 () = task => {}
             }

@@ -45,13 +45,13 @@ impl Outbox {
         if bytes + ENVELOPE_OVERHEAD_BYTES_MAX > self.limits.frame_bytes_max {
             return Some(body);
         }
-        let mut waiting = self.lock();
-        if waiting.closed || !waiting.has_capacity(bytes, &self.limits) {
+        let mut state = self.lock();
+        if state.closed || !state.has_capacity(bytes, &self.limits) {
             return Some(body);
         }
-        waiting.bytes += bytes;
-        waiting.bodies.push_back((bytes, body));
-        drop(waiting);
+        state.bytes += bytes;
+        state.bodies.push_back((bytes, body));
+        drop(state);
         self.filled.notify_one();
         None
     }
@@ -64,8 +64,8 @@ impl Outbox {
     }
 
     fn is_idle(&self) -> bool {
-        let waiting = self.lock();
-        waiting.bodies.is_empty() && !waiting.is_close_requested
+        let state = self.lock();
+        state.bodies.is_empty() && !state.is_close_requested
     }
 
     /// Asks the writer to close its connection once the queue is empty.
@@ -81,39 +81,39 @@ impl Outbox {
 
     /// Dequeues messages until their total size reaches `bytes_max` or the queue is empty.
     pub(super) fn take(&self, bytes_max: u64) -> Vec<Body> {
-        let mut waiting = self.lock();
-        let mut taken = Vec::new();
+        let mut state = self.lock();
+        let mut dequeued = Vec::new();
         let mut bytes = 0;
         while bytes < bytes_max {
-            let Some((size, body)) = waiting.bodies.pop_front() else { break };
+            let Some((size, body)) = state.bodies.pop_front() else { break };
             bytes += size;
-            taken.push(body);
+            dequeued.push(body);
         }
-        waiting.bytes -= bytes;
-        invariant!(waiting.bytes == 0 || !waiting.bodies.is_empty(), "an empty outbox counts {} bytes", waiting.bytes);
-        taken
+        state.bytes -= bytes;
+        invariant!(state.bytes == 0 || !state.bodies.is_empty(), "an empty outbox counts {} bytes", state.bytes);
+        dequeued
     }
 
     /// Removes the request `call` from the queue. Returns true if it was queued.
     pub(super) fn withdraw(&self, call: CallId) -> bool {
-        let mut waiting = self.lock();
-        let Some(at) = waiting.bodies.iter().position(|(_, body)| body.is_request(call)) else { return false };
-        let (bytes, _) = waiting.bodies.remove(at).expect("the index is in range");
-        waiting.bytes -= bytes;
+        let mut state = self.lock();
+        let Some(at) = state.bodies.iter().position(|(_, body)| body.is_request(call)) else { return false };
+        let (bytes, _) = state.bodies.remove(at).expect("the index is in range");
+        state.bytes -= bytes;
         true
     }
 
     /// Closes the queue and returns the unsent messages.
     pub(super) fn close(&self) -> Vec<Body> {
-        let waiting = mem::replace(&mut *self.lock(), OutboxState { closed: true, ..OutboxState::default() });
-        waiting.bodies.into_iter().map(|(_, body)| body).collect()
+        let state = mem::replace(&mut *self.lock(), OutboxState { closed: true, ..OutboxState::default() });
+        state.bodies.into_iter().map(|(_, body)| body).collect()
     }
 
     /// Closes the queue if it is empty. Returns whether it is closed.
     pub(super) fn close_if_empty(&self) -> bool {
-        let mut waiting = self.lock();
-        waiting.closed |= waiting.bodies.is_empty();
-        waiting.closed
+        let mut state = self.lock();
+        state.closed |= state.bodies.is_empty();
+        state.closed
     }
 
     /// Reopens a closed queue.

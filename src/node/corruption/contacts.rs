@@ -18,7 +18,7 @@ pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), Nod
     let mut has_file = files.has_peers_file()?;
     let mut saved = files.contacts();
     loop {
-        match can_be_refilled(&context) {
+        match cluster_survives_node_loss(&context) {
             Some(true) => {
                 let contacts = current_contacts(&context);
                 if saved.as_ref() != Some(&contacts) && files.save_contacts(&contacts).await? {
@@ -38,19 +38,19 @@ pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), Nod
 
 fn current_contacts(context: &Context) -> PeerContacts {
     let Identity { cluster, store, .. } = context.identity.get();
-    let book = context.address_book();
-    let in_use = book.stores.values().filter(|store| !store.state.is_gone());
+    let address_book = context.address_book();
+    let in_use = address_book.stores.values().filter(|store| !store.state.is_gone());
     PeerContacts { cluster, store, addresses: in_use.map(|store| store.client_address.clone()).collect() }
 }
 
 /// Returns whether the cluster has enough replicas, stores and Prophet members to survive the loss of this node, or
 /// `None` while its settings are unknown.
-fn can_be_refilled(context: &Context) -> Option<bool> {
-    let book = context.address_book();
+fn cluster_survives_node_loss(context: &Context) -> Option<bool> {
+    let address_book = context.address_book();
     let own = context.identity.get().node;
-    let replicas = book.settings.as_ref()?.max_replicas;
-    let stores = book.stores.values().filter(|store| !store.state.is_gone()).count();
-    let voters = || book.members.iter().filter(|member| member.voter);
+    let replicas = address_book.settings.as_ref()?.max_replicas;
+    let stores = address_book.stores.values().filter(|store| !store.state.is_gone()).count();
+    let voters = || address_book.members.iter().filter(|member| member.voter);
     let can_spare_member = voters().count() >= REDUNDANT_VOTERS_MIN || voters().all(|member| member.node != own);
     Some(replicas >= REDUNDANT_VOTERS_MIN && stores >= REDUNDANT_VOTERS_MIN && can_spare_member)
 }

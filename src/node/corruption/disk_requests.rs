@@ -118,9 +118,9 @@ impl DiskRequestHandler {
             // If this node has a corrupt file, search the value log before the B-tree, because reading a corrupt B-tree
             // page makes the node exit. This node may hold the last intact copy of the value, and it cannot abandon its
             // files until the requester has repaired that value.
-            let has_damage = self.disk_state.has_corrupt_file();
-            planted!(MissCopyBehindDamage, let has_damage = false);
-            if has_damage {
+            let has_corrupt_file = self.disk_state.has_corrupt_file();
+            planted!(MissCopyBehindDamage, let has_corrupt_file = false);
+            if has_corrupt_file {
                 match self
                     .disk_state
                     .live_values
@@ -137,7 +137,7 @@ impl DiskRequestHandler {
             let found = self.context.env.offload_to(BlockingPool::Reads, find).await;
             let reply = match found {
                 Ok(copy @ DiskReply::Copy(_)) => copy,
-                Ok(none) => {
+                Ok(no_copy) => {
                     match self
                         .disk_state
                         .quarantined_values
@@ -145,7 +145,7 @@ impl DiskRequestHandler {
                         .await
                     {
                         ValueLookup::Found(value) => DiskReply::Copy(value),
-                        ValueLookup::Missing => none,
+                        ValueLookup::Missing => no_copy,
                         ValueLookup::Undecided => undecided_reply(),
                     }
                 }
@@ -174,17 +174,17 @@ fn find_copy(
 ) -> Result<DiskReply, EngineError> {
     let found = engine.find_copy(key, hash).transpose();
     let found = found.or_else(|| rebuild_with_header(&engine.view(), key, hash, start).transpose());
-    let is_also_damaged = match found.transpose() {
+    let is_also_corrupt = match found.transpose() {
         Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
         Ok(None) => false,
         Err(error @ EngineError::CorruptValue(_)) => {
             // Report the error unless this node's copy is confirmed to be corrupt. After a mere read error, it may
             // still be the last intact copy.
-            let is_sought = |value: &CorruptValue| value.key == key;
+            let has_requested_key = |value: &CorruptValue| value.key == key;
             if engine
                 .corrupt_values()
                 .into_iter()
-                .filter(is_sought)
+                .filter(has_requested_key)
                 .any(|value| !engine.is_corruption_confirmed(&value))
             {
                 return Err(error);
@@ -220,7 +220,7 @@ fn find_copy(
             return Ok(undecided_reply());
         }
         // Report a corrupt copy only if it is still the current row. Otherwise a later entry has replaced it.
-        Err(EngineError::CorruptValue(_)) if is_also_damaged => return Ok(DiskReply::AlsoCorrupt),
+        Err(EngineError::CorruptValue(_)) if is_also_corrupt => return Ok(DiskReply::AlsoCorrupt),
         Err(EngineError::CorruptValue(_)) => false,
         row => row?.is_some(),
     };

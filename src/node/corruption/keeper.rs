@@ -72,10 +72,10 @@ impl DataDirKeeper {
         loop {
             event = match self.step(event, false)? {
                 Action::Open => match DataDir::open(&self.env, &self.config, build, lock.clone()).await {
-                    Ok(folder) => {
+                    Ok(opened_dir) => {
                         let next = self.step(Event::Opened(self.files.read_marker()?), false)?;
                         assert!(matches!(next, Action::AwaitStore), "`run` begins with this action, not {next:?}");
-                        return Ok(Some(folder));
+                        return Ok(Some(opened_dir));
                     }
                     Err(NodeError::BadFile(fault, read)) => Event::OpenFailed { fault, message: read.message },
                     Err(error) => return Err(error),
@@ -84,7 +84,7 @@ impl DataDirKeeper {
                 action => tokio::select! {
                     biased;
                     () = stop.raised() => return Ok(None),
-                    event = self.perform_unopened(action, &mut surveyor) => event,
+                    event = self.perform_without_engines(action, &mut surveyor) => event,
                 },
             };
         }
@@ -148,9 +148,9 @@ impl DataDirKeeper {
         };
         self.status = DataDirStatus { has_failed_engine, is_short_of_space, ..names };
         match self.lifecycle.step(self.env.now(), event, &self.status) {
-            Action::Exit(Exit::DiskError(why)) => Err(NodeError::Disk(why)),
-            Action::Exit(Exit::Restart(why)) => Err(NodeError::Corrupt { why, is_abandoned: false }),
-            Action::Exit(Exit::Abandoned(why)) => Err(NodeError::Corrupt { why, is_abandoned: true }),
+            Action::Exit(Exit::DiskError(reason)) => Err(NodeError::Disk(reason)),
+            Action::Exit(Exit::Restart(reason)) => Err(NodeError::Corrupt { why: reason, is_abandoned: false }),
+            Action::Exit(Exit::Abandoned(reason)) => Err(NodeError::Corrupt { why: reason, is_abandoned: true }),
             action => Ok(action),
         }
     }
@@ -159,18 +159,18 @@ impl DataDirKeeper {
         buggify!(Refills, "file-change-late");
         match action {
             // If writing the marker fails, report the corruption as the cause of the exit rather than the write error.
-            Action::SaveMarker(mark) => self
+            Action::SaveMarker(marker) => self
                 .files
-                .save_marker(&mark)
+                .save_marker(&marker)
                 .await
                 .map_err(|error| self.lifecycle.report().corrupt_file.map_or(error, NodeError::Disk))?,
-            Action::ClearMarker(proof) => self.files.remove_marker(proof).await?,
-            Action::AbandonFiles(proof) => self.files.abandon(proof).await?,
-            Action::QuarantineFiles(proof) => {
+            Action::ClearMarker(permit) => self.files.remove_marker(permit).await?,
+            Action::AbandonFiles(permit) => self.files.abandon(permit).await?,
+            Action::QuarantineFiles(permit) => {
                 data_dir::free_ballast_if_full(&self.env, &self.config)?;
-                self.files.quarantine(proof).await?;
+                self.files.quarantine(permit).await?;
             }
-            Action::RemoveQuarantined(proof) => self.files.remove_quarantined(proof).await?,
+            Action::RemoveQuarantined(permit) => self.files.remove_quarantined(permit).await?,
             action => unreachable!("{action:?} changes no file"),
         }
         Ok(Event::Done)
@@ -178,7 +178,7 @@ impl DataDirKeeper {
 
     /// Executes a lifecycle action while the engines cannot be opened. `surveyor` caches the connections to the other
     /// nodes between calls.
-    async fn perform_unopened(&self, action: Action, surveyor: &mut Option<ClusterSurveyor>) -> Event {
+    async fn perform_without_engines(&self, action: Action, surveyor: &mut Option<ClusterSurveyor>) -> Event {
         if let Action::Sleep(pause) = action {
             self.env.sleep(pause).await;
             return Event::Done;
@@ -190,7 +190,7 @@ impl DataDirKeeper {
             // survey.
             None => match self.connect().await {
                 Ok(connected) => surveyor.insert(connected),
-                Err(why) => return Event::Surveyed(ClusterSurvey::incomplete(why)),
+                Err(reason) => return Event::Surveyed(ClusterSurvey::incomplete(reason)),
             },
         };
         surveyor.perform(action).await
@@ -201,12 +201,12 @@ impl DataDirKeeper {
             "it cannot read the addresses of its peers either; if `ctl status` shows that all shards serve, move its data \
              folder away",
         )?;
-        let outside = OfflineClient::connect(&self.env, &self.config, contacts.cluster).await?;
-        let (knowledge, _) = outside.fetch_inventories(&contacts.addresses).await;
+        let client = OfflineClient::connect(&self.env, &self.config, contacts.cluster).await?;
+        let (knowledge, _) = client.fetch_inventories(&contacts.addresses).await;
         if knowledge.members.is_empty() {
             return Err("no node that knows the cluster responds".into());
         }
-        let router = outside.router(&self.config, knowledge, contacts.store);
+        let router = client.router(&self.config, knowledge, contacts.store);
         Ok(ClusterSurveyor { router, cluster: contacts.cluster, store: contacts.store })
     }
 
@@ -267,8 +267,8 @@ pub(crate) fn corruption_event(
         (NodeError::Disk(_), Some(EngineError::CorruptFile(fault, read))) => (fault, read),
         (error, _) => return Err(error),
     };
-    let line = FileFault { message: message.clone(), fault, is_zeroed, shard };
-    Ok(Event::ReadFailed { fault, line, message })
+    let file_fault = FileFault { message: message.clone(), fault, is_zeroed, shard };
+    Ok(Event::ReadFailed { fault, line: file_fault, message })
 }
 
 /// Resolves with the event that `failure` delivers. Later calls never resolve.

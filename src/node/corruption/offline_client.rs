@@ -72,27 +72,27 @@ impl OfflineClient {
     /// Requests an inventory from each of the `addresses`. Returns the merged knowledge of the cluster, and the
     /// addresses that responded.
     pub async fn fetch_inventories(&self, addresses: &[String]) -> (ClusterKnowledge, BTreeSet<String>) {
-        let answers = join_all(addresses.iter().map(|address| self.call(address, Request::Inventory))).await;
+        let responses = join_all(addresses.iter().map(|address| self.call(address, Request::Inventory))).await;
         let mut knowledge = ClusterKnowledge::default();
-        let mut answered = BTreeSet::new();
-        for (address, answer) in addresses.iter().zip(answers) {
-            if let Some(Response::Inventory(inventory)) = answer {
+        let mut responded = BTreeSet::new();
+        for (address, response) in addresses.iter().zip(responses) {
+            if let Some(Response::Inventory(inventory)) = response {
                 knowledge.merge(inventory.knowledge);
-                answered.insert(address.clone());
+                responded.insert(address.clone());
             }
         }
-        (knowledge, answered)
+        (knowledge, responded)
     }
 
     /// Creates a router that sees the cluster as the node of `store` would.
     pub fn router(&self, config: &Config, knowledge: ClusterKnowledge, store: StoreId) -> Router {
-        let mut book = AddressBook { version: knowledge.version, ..AddressBook::default() };
-        book.update_from_prophet(knowledge.stores, knowledge.members);
+        let mut address_book = AddressBook { version: knowledge.version, ..AddressBook::default() };
+        address_book.update_from_prophet(knowledge.stores, knowledge.members);
         let env = self.env.clone();
         let rpc = self.rpc.clone();
-        let book = Arc::new(Mutex::new(book));
-        let prophet = ProphetClient::new(env.clone(), rpc.clone(), book.clone(), self.identity.clone(), Vec::new());
-        let router = Router::new(env, rpc, prophet, book, config);
+        let address_book = Arc::new(Mutex::new(address_book));
+        let prophet = ProphetClient::new(env.clone(), rpc.clone(), address_book.clone(), self.identity.clone(), Vec::new());
+        let router = Router::new(env, rpc, prophet, address_book, config);
         router.set_store(store, self.identity.get().cluster);
         router
     }

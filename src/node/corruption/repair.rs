@@ -56,7 +56,7 @@ struct PendingRepair {
     retry_at: Instant,
     /// The value's shard, and its applied index at the first repair attempt. The entry that wrote the value is at or
     /// before that index.
-    written_by: Option<(ShardId, u64)>,
+    applied_at_detection: Option<(ShardId, u64)>,
 }
 
 /// The replicas and incoming raft snapshots that own a store's rows. Both lists are read at the same point in time,
@@ -111,7 +111,7 @@ pub(crate) async fn run(
         saved_keys,
     };
     loop {
-        let due = repairer.take_due();
+        let due = repairer.next_values_to_repair();
         let is_busy = due.len() == CONCURRENT_REPAIRS_MAX;
         // Publish before querying the peers. They may take seconds to respond, and meanwhile the store must not split a
         // shard at a newly corrupt value.
@@ -150,28 +150,28 @@ fn recheck_saved_keys(engine: &Engine) -> Result<BTreeSet<Bytes>, EngineError> {
 impl Repairer {
     /// Synchronizes the pending repairs with the engine's list of corrupt values. Returns the value log offsets of the
     /// values to attempt next, which are those whose retry is most overdue.
-    fn take_due(&mut self) -> Vec<u64> {
+    fn next_values_to_repair(&mut self) -> Vec<u64> {
         let now = self.context.env.now();
         let mut before = std::mem::take(&mut self.pending);
         let must_discard = self.disk_state.must_discard.swap(false, Ordering::AcqRel);
         for value in self.context.engine.corrupt_values() {
             let known = before.remove(&value.offset()).filter(|known| known.value.hash() == value.hash());
-            let mut sought = known.unwrap_or(PendingRepair {
+            let mut pending_repair = known.unwrap_or(PendingRepair {
                 value,
                 repair_state: RepairState::Searching,
                 retry_at: Instant::default(),
-                written_by: None,
+                applied_at_detection: None,
             });
-            if must_discard && sought.repair_state == RepairState::Lost {
-                (sought.repair_state, sought.retry_at) = (RepairState::Discarded, now);
+            if must_discard && pending_repair.repair_state == RepairState::Lost {
+                (pending_repair.repair_state, pending_repair.retry_at) = (RepairState::Discarded, now);
             }
-            self.pending.insert(sought.value.offset(), sought);
+            self.pending.insert(pending_repair.value.offset(), pending_repair);
         }
-        for gone in before.values() {
-            self.disk_state.searches().remove(&gone.value.key);
+        for finished in before.values() {
+            self.disk_state.searches().remove(&finished.value.key);
         }
-        let due = self.pending.iter().filter(|(_, sought)| sought.retry_at <= now);
-        let mut due: Vec<_> = due.map(|(offset, sought)| (sought.retry_at, *offset)).collect();
+        let due = self.pending.iter().filter(|(_, pending_repair)| pending_repair.retry_at <= now);
+        let mut due: Vec<_> = due.map(|(offset, pending_repair)| (pending_repair.retry_at, *offset)).collect();
         due.sort_unstable();
         due.into_iter().take(CONCURRENT_REPAIRS_MAX).map(|(_, offset)| offset).collect()
     }
@@ -184,34 +184,34 @@ impl Repairer {
         let owners = self.context.env.offload(move || RowOwners::read(&engine.view())).await?;
         buggify!(Corruption, "repair-late");
         for offset in &offsets {
-            let sought = self.pending.get_mut(offset).expect("the repair is pending");
-            let now = owners.owner_of(&sought.value.key).map(|owner| (owner.shard.id, owner.applied));
+            let pending_repair = self.pending.get_mut(offset).expect("the repair is pending");
+            let now = owners.owner_of(&pending_repair.value.key).map(|owner| (owner.shard.id, owner.applied));
             // Reset the recorded applied index if a split or merge has moved the key, because that index refers to the
             // log of the key's previous shard.
-            if sought.written_by.map(|(shard, _)| shard) != now.map(|(shard, _)| shard) {
-                sought.written_by = now;
+            if pending_repair.applied_at_detection.map(|(shard, _)| shard) != now.map(|(shard, _)| shard) {
+                pending_repair.applied_at_detection = now;
             }
         }
-        let fates = join_all(offsets.iter().map(|offset| self.attempt_repair(&self.pending[offset], &owners))).await;
-        for (offset, repair_state) in offsets.into_iter().zip(fates) {
+        let results = join_all(offsets.iter().map(|offset| self.attempt_repair(&self.pending[offset], &owners))).await;
+        for (offset, repair_state) in offsets.into_iter().zip(results) {
             let Some(repair_state) = repair_state? else {
-                let gone = self.pending.remove(&offset).expect("the repair is pending");
-                self.disk_state.searches().remove(&gone.value.key);
+                let finished = self.pending.remove(&offset).expect("the repair is pending");
+                self.disk_state.searches().remove(&finished.value.key);
                 self.sent_to_store = None;
                 continue;
             };
-            let sought = self.pending.get_mut(&offset).expect("the repair is pending");
-            sought.retry_at = self.context.env.now() + RETRY_AFTER;
-            if repair_state == RepairState::Lost && sought.repair_state == RepairState::Discarded {
-                delete_lost_key(&self.context, &sought.value);
+            let pending_repair = self.pending.get_mut(&offset).expect("the repair is pending");
+            pending_repair.retry_at = self.context.env.now() + RETRY_AFTER;
+            if repair_state == RepairState::Lost && pending_repair.repair_state == RepairState::Discarded {
+                delete_lost_key(&self.context, &pending_repair.value);
                 continue;
             }
-            if repair_state == RepairState::Lost && sought.repair_state != RepairState::Lost {
-                let key = abbreviate_key(&sought.value.key);
+            if repair_state == RepairState::Lost && pending_repair.repair_state != RepairState::Lost {
+                let key = abbreviate_key(&pending_repair.value.key);
                 log::error!(key, "a value is damaged on all its replicas: `matrixkv ctl status` says what to do");
                 self.context.env.observe(&TraceEvent::Disk(DiskEvent::ValueLost(key)));
             }
-            sought.repair_state = repair_state;
+            pending_repair.repair_state = repair_state;
         }
         Ok(())
     }
@@ -220,10 +220,10 @@ impl Repairer {
     /// it.
     async fn attempt_repair(
         &self,
-        sought: &PendingRepair,
+        pending_repair: &PendingRepair,
         owners: &RowOwners,
     ) -> Result<Option<RepairState>, EngineError> {
-        let value = &sought.value;
+        let value = &pending_repair.value;
         if self.repair(value, None).await? {
             return Ok(None);
         }
@@ -241,12 +241,12 @@ impl Repairer {
             // Count a peer as having responded even if it cannot tell yet whether it has a copy. Otherwise two replicas
             // that are both stalled at a corrupt value would wait for each other forever.
             let mut search = (!replies.contains(&None)).then_some(CopySearchOutcome::Exhausted);
-            let written_by = sought.written_by.map_or(owner.applied, |(_, index)| index);
+            let applied_at_detection = pending_repair.applied_at_detection.map_or(owner.applied, |(_, index)| index);
             let mut replies = replies;
             for (store, reply) in others.iter().zip(&mut replies) {
                 // Wait only for a replica that can catch up from the log. One that is further behind needs a raft
                 // snapshot, which cannot be sent while its range contains a corrupt value.
-                let lacks_entries = |applied| (owner.truncated..written_by).contains(&applied);
+                let lacks_entries = |applied| (owner.truncated..applied_at_detection).contains(&applied);
                 let is_behind = matches!(reply, Some(DiskReply::NoCopy { applied, .. }) if lacks_entries(*applied));
                 planted!(LoseValueOfLaggard, let is_behind = false);
                 if is_behind && !self.is_stuck(*store, owner.shard.id).await {
@@ -261,26 +261,26 @@ impl Repairer {
             };
             repair_state = repair_state_from(&replies, owner.applied);
             if repair_state == RepairState::Lost {
-                let further = self.request_from_non_replicas(owner, value).await;
-                if self.repair_from(&further, value).await? {
+                let other_replies = self.request_from_non_replicas(owner, value).await;
+                if self.repair_from(&other_replies, value).await? {
                     return Ok(None);
                 }
                 // The shard may have moved to stores that this replica does not know about.
                 let routed = self.context.router.routes().find(&value.key).map(|route| route.shard.epoch);
-                let is_superseded = repair_state_from(&further, owner.applied) == RepairState::Superseded
-                    || has_later_owner(routed, owner.shard.epoch, replies.iter().chain(&further).flatten());
+                let is_superseded = repair_state_from(&other_replies, owner.applied) == RepairState::Superseded
+                    || has_newer_shard(routed, owner.shard.epoch, replies.iter().chain(&other_replies).flatten());
                 // A node that is still searching, or that did not respond, may have the last copy.
-                let is_undecided = further.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
+                let is_undecided = other_replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
                 // This node may have the last copy too, if its disk merely fails to read it.
                 let engine = self.context.engine.clone();
-                let damaged = value.clone();
+                let corrupt = value.clone();
                 if is_superseded {
                     repair_state = RepairState::Superseded;
                 } else if is_undecided
                     || !self
                         .context
                         .env
-                        .offload_to(BlockingPool::Reads, move || engine.is_corruption_confirmed(&damaged))
+                        .offload_to(BlockingPool::Reads, move || engine.is_corruption_confirmed(&corrupt))
                         .await
                 {
                     repair_state = RepairState::Searching;
@@ -293,9 +293,9 @@ impl Repairer {
         let is_arriving = owners.incoming_ranges.iter().any(|range| range.contains(&value.key));
         probe!(Corruption, is_arriving, "a damaged value waits for the rest of its snapshot");
         let engine = self.context.engine.clone();
-        let damaged = value.clone();
+        let corrupt = value.clone();
         let is_needed = owner.is_some() || is_arriving;
-        if is_needed && self.context.env.offload(move || engine.is_current(&damaged)).await? {
+        if is_needed && self.context.env.offload(move || engine.is_current(&corrupt)).await? {
             return Ok(Some(repair_state));
         }
         self.context.engine.forget_corrupt_value(value);
@@ -307,10 +307,10 @@ impl Repairer {
     async fn request_from_non_replicas(&self, owner: &StoredReplica, value: &CorruptValue) -> Vec<Option<DiskReply>> {
         let own = self.context.identity.get().store;
         let stores = self.context.address_book().stores.clone();
-        let is_unasked = |id: StoreId| id == own || owner.shard.peer_on(id).is_none();
+        let is_unqueried = |id: StoreId| id == own || owner.shard.peer_on(id).is_none();
         // Skip stores that are down, which would make every round wait for a timeout.
-        let asked = stores.values().filter(|store| is_unasked(store.id) && store.state != StoreState::Down);
-        join_all(asked.map(|store| self.request_copy(store.id, owner, value))).await
+        let candidates = stores.values().filter(|store| is_unqueried(store.id) && store.state != StoreState::Down);
+        join_all(candidates.map(|store| self.request_copy(store.id, owner, value))).await
     }
 
     async fn repair_from(&self, replies: &[Option<DiskReply>], value: &CorruptValue) -> Result<bool, EngineError> {
@@ -353,8 +353,8 @@ impl Repairer {
     async fn repair(&self, value: &CorruptValue, copy: Option<Bytes>) -> Result<bool, EngineError> {
         planted!(NeverRepair, return Ok(false));
         let engine = self.context.engine.clone();
-        let damaged = value.clone();
-        let is_repaired = self.context.env.offload(move || engine.repair(&damaged, copy)).await?;
+        let corrupt = value.clone();
+        let is_repaired = self.context.env.offload(move || engine.repair(&corrupt, copy)).await?;
         if is_repaired {
             self.disk_state.searches().remove(&value.key);
             log::warn!(key = abbreviate_key(&value.key), "repaired a damaged value in store.values");
@@ -367,17 +367,17 @@ impl Repairer {
     /// Publishes the remaining corrupt values to the store and the disk report, and persists their keys.
     async fn publish(&mut self) -> Result<(), EngineError> {
         self.published_at = self.context.env.now();
-        let damaged = |PendingRepair { value, repair_state, .. }: &PendingRepair| {
+        let corrupt = |PendingRepair { value, repair_state, .. }: &PendingRepair| {
             (
                 value.key.clone(),
                 CorruptionStatus { repair_state: *repair_state, can_overwrite: readable_version(value).is_some() },
             )
         };
-        let all: BTreeMap<_, _> = self.pending.values().map(damaged).collect();
+        let all: BTreeMap<_, _> = self.pending.values().map(corrupt).collect();
         if self.sent_to_store.as_ref() == Some(&all) {
             return Ok(());
         }
-        let mut keys: Vec<_> = all.iter().map(|(key, damaged)| (key.clone(), damaged.repair_state)).collect();
+        let mut keys: Vec<_> = all.iter().map(|(key, corrupt)| (key.clone(), corrupt.repair_state)).collect();
         keys.sort_by_key(|(_, repair_state)| *repair_state < RepairState::Lost);
         let saved: BTreeSet<_> = keys.iter().take(SAVED_KEYS_MAX).map(|(key, _)| key.clone()).collect();
         keys.truncate(REPORTED_KEYS_MAX);
@@ -414,7 +414,7 @@ fn repair_state_from(replies: &[Option<DiskReply>], own: u64) -> RepairState {
 /// Returns whether the corrupt value is obsolete, because its key belongs to a shard that split or merged after this
 /// replica's epoch `own`. `routed` is the epoch of the key's cached route. Applied indexes cannot show this: after a
 /// shard was merged and then moved, no store has a replica of the old shard whose index could be compared.
-fn has_later_owner<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iterator<Item = &'a DiskReply>) -> bool {
+fn has_newer_shard<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iterator<Item = &'a DiskReply>) -> bool {
     // Compare only the range version. The route may belong to a neighbour that owned the key earlier and has had more
     // membership changes.
     let is_later = routed.is_some_and(|routed| routed.version > own.version);
@@ -450,14 +450,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_later_split_or_merge_gives_a_key_a_later_owner() {
+    fn only_a_later_split_or_merge_supersedes_a_corrupt_value() {
         let own = Epoch { conf_ver: 3, version: 5 };
         let later = Some(Epoch { conf_ver: 3, version: 6 });
         let replies = [DiskReply::NoCopy { applied: 0, has_other_row: true }, DiskReply::AlsoCorrupt];
-        assert!(has_later_owner(later, own, replies[..1].iter()));
-        assert!(!has_later_owner(later, own, replies.iter()));
+        assert!(has_newer_shard(later, own, replies[..1].iter()));
+        assert!(!has_newer_shard(later, own, replies.iter()));
         for routed in [None, Some(own), Some(Epoch { conf_ver: 9, version: 4 })] {
-            assert!(!has_later_owner(routed, own, replies[..1].iter()), "{routed:?}");
+            assert!(!has_newer_shard(routed, own, replies[..1].iter()), "{routed:?}");
         }
     }
 }

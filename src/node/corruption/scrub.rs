@@ -123,7 +123,7 @@ impl Scrubber {
             let step_began = env.now();
             (scrub, _) = self.step(engine, scrub).await?;
             // Measure the step's duration before calling `check_blocks`, whose own pauses must not count as work.
-            let worked = env.now().since(step_began);
+            let step_duration = env.now().since(step_began);
             if let Some(from) = scrub.resume_key() {
                 return Ok(ScrubPosition { from: from.to_vec(), due });
             }
@@ -137,16 +137,16 @@ impl Scrubber {
                 };
                 (engine, scrub) = (prophet, Scrub::for_tables());
             }
-            self.pause(worked).await;
+            self.pause(step_duration).await;
         }
         Ok(ScrubPosition { from, due })
     }
 
     /// Pauses after a step of the background scrub. On a slow disk the pause can last minutes, so a verification
     /// request interrupts it.
-    async fn pause(&self, worked: Duration) {
+    async fn pause(&self, step_duration: Duration) {
         let DiskState { wake_scrub, must_verify, .. } = &*self.disk_state;
-        within(&self.context.env, (worked * PAUSE_FACTOR).max(PAUSE_MIN), wake_scrub.notified()).await;
+        within(&self.context.env, (step_duration * PAUSE_FACTOR).max(PAUSE_MIN), wake_scrub.notified()).await;
         // Pass the notification on, so that the next wait returns immediately too.
         if must_verify.load(Ordering::Acquire) {
             wake_scrub.notify_one();
@@ -155,10 +155,10 @@ impl Scrubber {
 
     /// Reads all data at full speed. A later verification request aborts this pass and starts a new one.
     async fn verify(&self) -> Result<(), EngineError> {
-        let of_store = self.begin(Vec::new()).await?;
-        let mut progress = Verification { bytes_total: of_store.bytes_total, ..Verification::default() };
-        let of_prophet = self.prophet.iter().map(|engine| (engine, Scrub::for_tables()));
-        for (engine, mut scrub) in [(&self.context.engine, of_store)].into_iter().chain(of_prophet) {
+        let store_scrub = self.begin(Vec::new()).await?;
+        let mut progress = Verification { bytes_total: store_scrub.bytes_total, ..Verification::default() };
+        let prophet_scrub = self.prophet.iter().map(|engine| (engine, Scrub::for_tables()));
+        for (engine, mut scrub) in [(&self.context.engine, store_scrub)].into_iter().chain(prophet_scrub) {
             while !scrub.is_done() {
                 let scrubbed;
                 (scrub, scrubbed) = self.step(engine, scrub).await?;
@@ -186,13 +186,13 @@ impl Scrubber {
         loop {
             // Skip Prophet's file on a node that is not a member: nothing flushes it there, and nothing needs it.
             let is_member = matches!(self.data_dir.lock().await.record.membership, Membership::Member(_));
-            let mut is_renewing = false;
+            let mut is_repairing = false;
             for engine in std::iter::once(&self.context.engine).chain(self.prophet.as_ref().filter(|_| is_member)) {
                 engine.check()?;
-                is_renewing |=
+                is_repairing |=
                     engine.is_scrub_repair_pending() && (engine.is_rewrite_due() || self.context.env.now() < until);
             }
-            if !is_renewing {
+            if !is_repairing {
                 return Ok(());
             }
             self.context.env.sleep(PAUSE_MIN * 20).await;

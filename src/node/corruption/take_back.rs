@@ -58,58 +58,58 @@ pub async fn take_back(
     stopped: &[String],
 ) -> Result<TakenBack, String> {
     let files = CorruptionFiles::new(env, config);
-    let folder = &config.dir_data;
+    let dir = &config.dir_data;
     // Check that the data directory exists first, because locking would create it.
-    env.disk().list(folder).map_err(error_text)?;
-    let _lock = data_dir::lock(env.disk(), folder).map_err(error_text)?;
-    let mut life = DataDirLifecycle::default();
+    env.disk().list(dir).map_err(error_text)?;
+    let _lock = data_dir::lock(env.disk(), dir).map_err(error_text)?;
+    let mut lifecycle = DataDirLifecycle::default();
     // Finish a pending quarantine first: the node may have abandoned its files and not restarted since.
-    if let Action::QuarantineFiles(proof) = life.step(env.now(), Event::Done, &files.status().map_err(error_text)?) {
-        files.quarantine(proof).await.map_err(error_text)?;
+    if let Action::QuarantineFiles(permit) = lifecycle.step(env.now(), Event::Done, &files.status().map_err(error_text)?) {
+        files.quarantine(permit).await.map_err(error_text)?;
     }
     let number = files.quarantined_sets().map_err(error_text)?.pop_last();
-    let number = number.ok_or_else(|| format!("{} has no files that were set aside", folder.display()))?;
+    let number = number.ok_or_else(|| format!("{} has no files that were set aside", dir.display()))?;
     let path = |name| files.quarantined_path(number, name);
-    let not_whole = |why: String| {
+    let not_intact = |reason: String| {
         format!(
-            "the files damaged-{number}.* are not whole: {why}. `matrixkv inspect {} --rows` prints what can be read",
+            "the files damaged-{number}.* are not whole: {reason}. `matrixkv inspect {} --rows` prints what can be read",
             path(STORE_FILE).display()
         )
     };
     let engine =
-        open(reader, &path(STORE_FILE)).map_err(not_whole)?.ok_or_else(|| not_whole(missing_file_error(STORE_FILE)))?;
-    let prophet = open(reader, &path(PROPHET_FILE)).map_err(not_whole)?;
-    let (record, book, ..) = data_dir::read_metadata(&engine).map_err(|error| not_whole(error_text(error)))?;
+        open(reader, &path(STORE_FILE)).map_err(not_intact)?.ok_or_else(|| not_intact(missing_file_error(STORE_FILE)))?;
+    let prophet = open(reader, &path(PROPHET_FILE)).map_err(not_intact)?;
+    let (record, address_book, ..) = data_dir::read_metadata(&engine).map_err(|error| not_intact(error_text(error)))?;
     let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
-    fencing_errors::ensure_not_fenced(config, fencing_errors::saved_fence_reason(config, &book, last))
+    fencing_errors::ensure_not_fenced(config, fencing_errors::saved_fence_reason(config, &address_book, last))
         .map_err(error_text)?;
     let mut record = data_dir::record_for_start(env, config, ClusterVersion::BUILD, record).map_err(error_text)?;
     if matches!(record.membership, Membership::Member(_)) && prophet.is_none() {
-        return Err(not_whole(missing_file_error(PROPHET_FILE)));
+        return Err(not_intact(missing_file_error(PROPHET_FILE)));
     }
-    verify_all_rows(&engine, Scrub::for_store(&engine.view(), Vec::new())).map_err(not_whole)?;
-    prophet.iter().try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_tables()))).map_err(not_whole)?;
+    verify_all_rows(&engine, Scrub::for_store(&engine.view(), Vec::new())).map_err(not_intact)?;
+    prophet.iter().try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_tables()))).map_err(not_intact)?;
     record.begin_version(&engine, prophet.as_ref());
     // Start from the addresses in the quarantined `store.peers` file, because the address book is persisted a few
     // seconds later and may be incomplete.
     let addresses = files.quarantined_contacts(number).map(|contacts| contacts.addresses).unwrap_or_default();
     let mut known: PeerNames = addresses.into_iter().map(|address| (address.clone(), address)).collect();
-    for store in book.stores.into_values() {
+    for store in address_book.stores.into_values() {
         add_peer(&mut known, store, record.store);
     }
-    let successor = local_successor(reader, folder)?;
-    let mut inquiry = UnquarantineEvidence {
+    let successor = local_successor(reader, dir)?;
+    let mut evidence = UnquarantineEvidence {
         store: record.store,
         versions: record.versions.clone(),
         successor,
         ..UnquarantineEvidence::default()
     };
-    if inquiry.successor.is_none() {
+    if evidence.successor.is_none() {
         let identity = Identity { cluster: record.cluster, node: record.node, store: record.store, incarnation: last };
-        query_peers(env, config, identity, known, stopped, &mut inquiry).await?;
+        query_peers(env, config, identity, known, stopped, &mut evidence).await?;
     }
-    let proof = life.authorize_unquarantine(number, &inquiry)?;
-    Ok(TakenBack { store: record.store, displaced: files.unquarantine(proof).await.map_err(error_text)? })
+    let permit = lifecycle.authorize_unquarantine(number, &evidence)?;
+    Ok(TakenBack { store: record.store, displaced: files.unquarantine(permit).await.map_err(error_text)? })
 }
 
 fn error_text(error: impl ToString) -> String {
@@ -143,9 +143,9 @@ fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result
 
 /// Describes the store or Prophet member that the node has become with the files that it created after the quarantine.
 /// Returns `None` if it has not rejoined.
-fn local_successor(reader: &dyn Disk, folder: &Path) -> Result<Option<String>, String> {
-    let unknown = |why: String| format!("the node may have joined the cluster again with its present files: {why}");
-    let Some(engine) = open(reader, &folder.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
+fn local_successor(reader: &dyn Disk, dir: &Path) -> Result<Option<String>, String> {
+    let unknown = |reason: String| format!("the node may have joined the cluster again with its present files: {reason}");
+    let Some(engine) = open(reader, &dir.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
     match data_dir::read_metadata(&engine).map_err(|error| unknown(error_text(error)))?.0 {
         Some(record) if !record.store.is_none() => Ok(Some(record.store.to_string())),
         Some(record) if record.membership != Membership::None => Ok(Some("a new member of Prophet".into())),
@@ -153,7 +153,7 @@ fn local_successor(reader: &dyn Disk, folder: &Path) -> Result<Option<String>, S
     }
 }
 
-/// Queries the other nodes about the store `own`, and records their responses in `inquiry`. Starts with the `known`
+/// Queries the other nodes about the store `own`, and records their responses in `evidence`. Starts with the `known`
 /// nodes, which the quarantined files list.
 async fn query_peers(
     env: &Platform,
@@ -161,26 +161,26 @@ async fn query_peers(
     own: Identity,
     mut known: PeerNames,
     stopped: &[String],
-    inquiry: &mut UnquarantineEvidence,
+    evidence: &mut UnquarantineEvidence,
 ) -> Result<(), String> {
-    let outside = OfflineClient::connect(env, config, own.cluster).await?;
-    let mut asked = BTreeSet::from([config.addr_advertise_client.clone()]);
-    let mut answered = BTreeSet::new();
+    let client = OfflineClient::connect(env, config, own.cluster).await?;
+    let mut queried = BTreeSet::from([config.addr_advertise_client.clone()]);
+    let mut responded = BTreeSet::new();
     // Repeat until no new address turns up, because the other nodes may know stores that the files do not.
     loop {
-        let new: Vec<_> = known.keys().filter(|address| asked.insert((*address).clone())).cloned().collect();
+        let new: Vec<_> = known.keys().filter(|address| queried.insert((*address).clone())).cloned().collect();
         if new.is_empty() {
             break;
         }
-        let (knowledge, more) = outside.fetch_inventories(&new).await;
+        let (knowledge, more) = client.fetch_inventories(&new).await;
         let is_successor =
             |store: &&StoreInfo| store.raft_address == config.addr_advertise_raft && store.id > own.store;
-        inquiry.successor = knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
-        inquiry.is_gone = knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_gone());
-        if inquiry.is_gone || inquiry.successor.is_some() {
+        evidence.successor = knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
+        evidence.is_gone = knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_gone());
+        if evidence.is_gone || evidence.successor.is_some() {
             return Ok(());
         }
-        answered.extend(more);
+        responded.extend(more);
         for store in knowledge.stores {
             add_peer(&mut known, store, own.store);
         }
@@ -193,29 +193,29 @@ async fn query_peers(
         return Err(format!("--stopped: there is no other node {name:?}, only {:?}", Vec::from_iter(known.values())));
     }
     for (address, name) in &known {
-        let testimony = if answered.contains(address) {
+        let response = if responded.contains(address) {
             PeerResponse::Pending
         } else if stopped.contains(name) || stopped.contains(address) {
             PeerResponse::Stopped
         } else {
             PeerResponse::Unreachable
         };
-        inquiry.peer_responses.push((name.clone(), testimony));
+        evidence.peer_responses.push((name.clone(), response));
     }
     // Stop here if the responses so far already forbid restoring this store. The next request identifies itself as the
     // quarantined data directory, which should not contact the cluster needlessly.
-    if inquiry.objection_to_store().is_some() {
+    if evidence.objection_to_store().is_some() {
         return Ok(());
     }
-    let folder = OfflineClient::connect_as(env, config, own).await?;
-    for (address, (_, testimony)) in known.keys().zip(&mut inquiry.peer_responses) {
-        if *testimony == PeerResponse::Pending {
+    let data_dir_client = OfflineClient::connect_as(env, config, own).await?;
+    for (address, (_, response)) in known.keys().zip(&mut evidence.peer_responses) {
+        if *response == PeerResponse::Pending {
             // Without a response the node stays `Pending`, which forbids restoring the files, so the remaining nodes
             // need not be asked.
-            let Some(Response::DataDirVersion(heard)) = folder.call(address, Request::GetDataDirVersion).await else {
+            let Some(Response::DataDirVersion(version)) = data_dir_client.call(address, Request::GetDataDirVersion).await else {
                 break;
             };
-            *testimony = PeerResponse::LastVersion(heard);
+            *response = PeerResponse::LastVersion(version);
         }
     }
     Ok(())

@@ -152,8 +152,8 @@ async fn search(
         for start in (0..file.len()?).step_by(CHUNK_BYTES as usize) {
             let file = file.clone();
             let wanted = wanted.clone();
-            let in_piece = env.offload(move || wanted.find(&*file, start..start + CHUNK_BYTES)).await?;
-            found.extend(in_piece.into_iter().map(|(id, range)| (id, (path.clone(), range))));
+            let in_chunk = env.offload(move || wanted.find(&*file, start..start + CHUNK_BYTES)).await?;
+            found.extend(in_chunk.into_iter().map(|(id, range)| (id, (path.clone(), range))));
         }
     }
     Ok(found)

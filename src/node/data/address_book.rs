@@ -28,17 +28,17 @@ impl SavedAddressBook {
         self.address_book.lock().expect("lock poisoned")
     }
 
-    /// Takes the write lock, then calls `look` for the address book and persists its [`persistable_part`]. The other
-    /// `rows` are committed in the same batch.
+    /// Takes the write lock, then calls `read_current` for the address book and persists its [`persistable_part`]. The
+    /// other `rows` are committed in the same batch.
     pub async fn write(
         &self,
         env: &Platform,
         engine: &Engine,
         mut rows: Vec<(&[u8], Vec<u8>)>,
-        look: impl FnOnce() -> (AddressBook, Identity),
+        read_current: impl FnOnce() -> (AddressBook, Identity),
     ) -> Result<(), EngineError> {
-        let _turn = self.write_lock.lock().await;
-        let (book, own) = look();
+        let _guard = self.write_lock.lock().await;
+        let (book, own) = read_current();
         let book = persistable_part(book, own);
         rows.push((ADDRESS_BOOK_KEY, encode(&book)));
         put_meta_rows(env, engine, rows).await?;

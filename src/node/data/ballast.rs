@@ -37,22 +37,22 @@ pub(super) fn segment_rows(reserve: u64) -> usize {
 }
 
 /// Deletes the ballast file, which reserves disk space, if the node would otherwise lack the space to start.
-pub(super) fn remove_if_disk_full(disk: &dyn Disk, folder: &Path, reserve: u64) -> io::Result<()> {
-    let available = disk.space(folder)?.available;
-    if available >= file_length(reserve) || !disk.list(folder)?.iter().any(|name| name == FILE_NAME) {
+pub(super) fn remove_if_disk_full(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Result<()> {
+    let available = disk.space(dir)?.available;
+    if available >= file_length(reserve) || !disk.list(dir)?.iter().any(|name| name == FILE_NAME) {
         return Ok(());
     }
     log::warn!(available, "the disk is full: deleting the ballast file to free space for this start");
-    disk.remove(&folder.join(FILE_NAME))?;
-    disk.sync_dir(folder)
+    disk.remove(&dir.join(FILE_NAME))?;
+    disk.sync_dir(dir)
 }
 
 /// Creates the ballast file if it is missing or too short, and the disk has room for it in addition to `reserve`.
-pub(crate) fn ensure_exists(disk: &dyn Disk, folder: &Path, reserve: u64) -> io::Result<()> {
-    let path = folder.join(FILE_NAME);
+pub(crate) fn ensure_exists(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Result<()> {
+    let path = dir.join(FILE_NAME);
     let length = file_length(reserve);
     let found = disk.open(&path).and_then(|file| file.len()).unwrap_or(0);
-    if found >= length || disk.space(folder).map_or(0, |space| space.available) < reserve + length {
+    if found >= length || disk.space(dir).map_or(0, |space| space.available) < reserve + length {
         return Ok(());
     }
     fill(disk, &path, length).or_else(|error| match error.kind() {
@@ -60,17 +60,17 @@ pub(crate) fn ensure_exists(disk: &dyn Disk, folder: &Path, reserve: u64) -> io:
         io::ErrorKind::StorageFull => disk.remove(&path),
         _ => Err(error),
     })?;
-    disk.sync_dir(folder)
+    disk.sync_dir(dir)
 }
 
 /// Fills the file with random bytes, because a compressing file system would not reserve space for compressible ones.
 fn fill(disk: &dyn Disk, path: &Path, length: u64) -> io::Result<()> {
     let mut rng = Rng::new(length);
-    let piece: Vec<u8> = (0..=CHUNK_BYTES.min(length) / 8).flat_map(|_| rng.id().to_le_bytes()).collect();
+    let chunk: Vec<u8> = (0..=CHUNK_BYTES.min(length) / 8).flat_map(|_| rng.id().to_le_bytes()).collect();
     let file = disk.create(path)?;
     while file.len()? < length {
-        file.write_at(file.len()?, &piece)?;
-        if file.len()?.is_multiple_of(CHUNKS_PER_SYNC * piece.len() as u64) {
+        file.write_at(file.len()?, &chunk)?;
+        if file.len()?.is_multiple_of(CHUNKS_PER_SYNC * chunk.len() as u64) {
             file.sync()?;
         }
     }

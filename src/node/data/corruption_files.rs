@@ -82,8 +82,8 @@ impl CorruptionFiles {
         CorruptionFiles { env: env.clone(), data_dir: config.dir_data.clone() }
     }
 
-    fn has_file(&self, is_sought: impl Fn(&str) -> bool) -> Result<bool, NodeError> {
-        Ok(self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?.iter().any(|name| is_sought(name)))
+    fn has_file(&self, is_match: impl Fn(&str) -> bool) -> Result<bool, NodeError> {
+        Ok(self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?.iter().any(|name| is_match(name)))
     }
 
     /// Returns the data directory's status as far as the file names show it. The remaining fields are `false`.
@@ -182,9 +182,9 @@ impl CorruptionFiles {
         self.change_and_sync(|files| files.env.disk().remove(&files.data_dir.join(PEERS_FILE))).await
     }
 
-    pub async fn save_marker(&self, mark: &CorruptionMarker) -> Result<(), NodeError> {
-        let mark = mark.clone();
-        self.change_and_sync(move |files| files.write(MARKER_FILE, &mark.text())).await
+    pub async fn save_marker(&self, marker: &CorruptionMarker) -> Result<(), NodeError> {
+        let marker = marker.clone();
+        self.change_and_sync(move |files| files.write(MARKER_FILE, &marker.text())).await
     }
 
     pub async fn remove_marker(&self, _: FilePermit<ClearMarker>) -> Result<(), NodeError> {
@@ -196,8 +196,8 @@ impl CorruptionFiles {
     }
 
     /// Abandons the data files by writing `store.given-up`, so that the next start quarantines them.
-    pub async fn abandon(&self, proof: FilePermit<AbandonFiles>) -> Result<(), NodeError> {
-        self.change_and_sync(move |files| files.write(ABANDONED_FILE, &proof.message)).await
+    pub async fn abandon(&self, permit: FilePermit<AbandonFiles>) -> Result<(), NodeError> {
+        self.change_and_sync(move |files| files.write(ABANDONED_FILE, &permit.message)).await
     }
 
     /// Quarantines the abandoned files of both engines by renaming them to `damaged-N.*`.
@@ -221,10 +221,10 @@ impl CorruptionFiles {
     /// Moves the latest quarantined set back in place of the current files. Returns the pattern of the displaced files'
     /// new names. After a power failure the call must be repeated: a start in between either fails or quarantines the
     /// files again.
-    pub async fn unquarantine(&self, proof: FilePermit<UnquarantineFiles>) -> Result<String, NodeError> {
-        let number = proof.number;
+    pub async fn unquarantine(&self, permit: FilePermit<UnquarantineFiles>) -> Result<String, NodeError> {
+        let number = permit.number;
         let mut names = self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?;
-        let aside = format!("{QUARANTINE_PREFIX}{number}.");
+        let quarantined = format!("{QUARANTINE_PREFIX}{number}.");
         let displaced = format!("{DISPLACED_PREFIX}{}.", next_file_set_number(&names, DISPLACED_PREFIX));
         let pattern = format!("{displaced}*");
         // Move `store.redb` first. If a power failure left it without its WAL and value log, a retry could not open it,
@@ -236,9 +236,9 @@ impl CorruptionFiles {
             for name in names.iter().filter(|name| is_engine_file(name)) {
                 rename(name, &format!("{displaced}{name}"))?;
             }
-            rename(&format!("{aside}txt"), ABANDONED_FILE)?;
-            for name in names.iter().filter_map(|name| name.strip_prefix(&aside)).filter(|name| is_engine_file(name)) {
-                rename(&format!("{aside}{name}"), name)?;
+            rename(&format!("{quarantined}txt"), ABANDONED_FILE)?;
+            for name in names.iter().filter_map(|name| name.strip_prefix(&quarantined)).filter(|name| is_engine_file(name)) {
+                rename(&format!("{quarantined}{name}"), name)?;
             }
             rename(ABANDONED_FILE, &format!("{displaced}txt"))
         })
@@ -246,10 +246,10 @@ impl CorruptionFiles {
         Ok(pattern)
     }
 
-    /// Deletes every quarantined file set that belongs to the cluster in `proof`.
-    pub async fn remove_quarantined(&self, proof: FilePermit<RemoveQuarantined>) -> Result<(), NodeError> {
+    /// Deletes every quarantined file set that belongs to the cluster in `permit`.
+    pub async fn remove_quarantined(&self, permit: FilePermit<RemoveQuarantined>) -> Result<(), NodeError> {
         for number in self.quarantined_sets()? {
-            if self.quarantined_contacts(number).is_some_and(|contacts| contacts.cluster == proof.cluster) {
+            if self.quarantined_contacts(number).is_some_and(|contacts| contacts.cluster == permit.cluster) {
                 probe!(Refills, "a node removes its damaged files after it is refilled");
                 log::info!("verified all data: the damaged files that were set aside are removed");
                 self.remove_set(number).await?;

@@ -72,8 +72,8 @@ impl NodeRecord {
     pub fn begin_version(&mut self, store: &Engine, prophet: Option<&Engine>) {
         let found = prophet.map_or(0, Engine::last_batch_at_open);
         let is_member = matches!(self.membership, Membership::Member(_));
-        let of_prophet = if is_member { found } else { found.max(self.prophet_batches) };
-        let version = DataDirVersion { incarnation: self.incarnation, batch: store.last_batch_at_open() + of_prophet };
+        let prophet_batches = if is_member { found } else { found.max(self.prophet_batches) };
+        let version = DataDirVersion { incarnation: self.incarnation, batch: store.last_batch_at_open() + prophet_batches };
         fencing::append_version(&mut self.versions, version);
     }
 }
@@ -123,10 +123,10 @@ impl DataDir {
         lock: SharedLock,
     ) -> Result<DataDir, NodeError> {
         let disk = env.disk();
-        let folder = &config.dir_data;
+        let dir = &config.dir_data;
         free_ballast_if_full(env, config)?;
         let engine = open_engine(env, config, STORE_FILE, lock.clone()).await?;
-        let names = disk.list(folder).map_err(NodeError::disk)?;
+        let names = disk.list(dir).map_err(NodeError::disk)?;
         let prophet = match config.prophet.prophet_node || names.iter().any(|name| name == PROPHET_FILE) {
             true => Some(open_engine(env, config, PROPHET_FILE, lock).await?),
             false => None,
@@ -154,20 +154,20 @@ impl DataDir {
         let is_forming = waits && engine.view().get(Table::Meta, FORMING_KEY)?.is_some();
         let mut record = record_for_start(env, config, build, record)?;
         record.begin_version(&engine, prophet.as_ref());
-        let mut folder =
+        let mut dir =
             DataDir { engine, prophet, record, address_book, policy, is_forming, restores, fence_reason, users };
         // Persist the new cluster version in the same write batch as the new incarnation (start count). Peers detect a
         // stale copy of a data directory by its incarnation and batch count. An extra batch under the old incarnation,
         // followed by a crash, could make a stale copy look up to date.
-        folder.raise_version();
-        folder.save(env).await?;
+        dir.raise_version();
+        dir.save(env).await?;
         // Raise the file format only after saving the record, so that a release which cannot read the format rejects
         // the data directory by its cluster version.
-        let engine = folder.engine.clone();
+        let engine = dir.engine.clone();
         let disk = env.shared_disk();
         let path = config.dir_data.join(STORE_FILE);
         env.offload(move || migrate::raise_format(&engine, &*disk, &path)).await?;
-        Ok(folder)
+        Ok(dir)
     }
 
     /// Raises a data directory from an old release to the oldest cluster version that this build supports. A data
@@ -237,11 +237,11 @@ pub(crate) fn pending_restore_name<'a>(config: &'a Config, restores: &RestoreRec
 fn check_not_fenced(
     config: &Config,
     record: Option<&NodeRecord>,
-    book: &AddressBook,
+    address_book: &AddressBook,
     restores: &RestoreRecord,
 ) -> Result<Option<FenceReason>, NodeError> {
     let Some(record) = record else { return Ok(None) };
-    let saved = fencing_errors::saved_fence_reason(config, book, record.incarnation);
+    let saved = fencing_errors::saved_fence_reason(config, address_book, record.incarnation);
     let is_restore = pending_restore_name(config, restores).is_some();
     if !record.store.is_none() {
         check_migration(config, record.version, is_restore)?;
@@ -254,7 +254,7 @@ fn check_not_fenced(
 
 fn check_migration(config: &Config, version: ClusterVersion, is_restore: bool) -> Result<(), NodeError> {
     migrate::check_start(config, version, is_restore)
-        .map_err(|why| NodeError::Start(format!("dir-data = {:?}: {why}", config.dir_data.display().to_string())))
+        .map_err(|reason| NodeError::Start(format!("dir-data = {:?}: {reason}", config.dir_data.display().to_string())))
 }
 
 /// Deletes the ballast file, which reserves disk space, if the node would otherwise lack the space to start.
@@ -282,13 +282,13 @@ async fn migrate_format6(env: &Platform, config: &Config, lock: SharedLock) -> R
     let parts = [(PROPHET_FILE, FileKind::prophet(&config.cluster)), (STORE_FILE, FileKind::Store)];
     let parts = parts.map(|(name, content)| DataFile { name, content, segment_bytes: segment_bytes(config, name) });
     let disk = env.shared_disk();
-    let folder = config.dir_data.clone();
+    let dir = config.dir_data.clone();
     let began = env.now();
     log::info!("the data folder has format 6: migrating it, which copies all rows");
     let migrate = move || {
         // Hold the directory lock here, because the migration may outlive a node that is stopped.
         let _lock = lock;
-        format6::migrate(&*disk, &folder, &parts)
+        format6::migrate(&*disk, &dir, &parts)
     };
     env.offload(migrate).await?;
     log::info!(took = ?env.now().since(began), "migrated the data folder; no build of format 6 opens it any more");
@@ -308,14 +308,14 @@ async fn open_current(
     name: &'static str,
     lock: SharedLock,
 ) -> Result<Engine, EngineError> {
-    let opener = env.shared_disk();
+    let disk = env.shared_disk();
     let path = config.dir_data.join(name);
     let limits = &config.limits;
     let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
     // Checkpoint while opening if the disk is nearly full, because the space that deleting the ballast file freed may
     // be gone by the next flush.
     let is_disk_short = space.available <= 2 * limits.disk_reserve;
-    let sizes = match name {
+    let options = match name {
         STORE_FILE => EngineOptions {
             cache_bytes: limits.cache_bytes(),
             segment_bytes: segment_bytes(config, name),
@@ -331,11 +331,11 @@ async fn open_current(
             ..EngineOptions::default()
         },
     };
-    env.offload(move || Engine::open_with(&*opener, &path, &sizes).map(|engine| engine.with_lock(lock))).await
+    env.offload(move || Engine::open_with(&*disk, &path, &options).map(|engine| engine.with_lock(lock))).await
 }
 
 /// Records that the node has seen its cluster replicated, so that later starts do not wait for that again.
-pub(crate) async fn end_forming(env: &Platform, engine: &Engine) -> Result<(), EngineError> {
+pub(crate) async fn clear_forming_flag(env: &Platform, engine: &Engine) -> Result<(), EngineError> {
     let mut batch = Batch::new(engine.view());
     batch.delete(Table::Meta, FORMING_KEY.to_vec());
     let engine = engine.clone();
@@ -405,15 +405,15 @@ pub(crate) fn unlisted_member_warning(config: &Config) -> Option<String> {
 }
 
 /// Creates the data directory if it is missing, and locks it against other processes.
-pub(crate) fn lock(disk: &dyn Disk, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
+pub(crate) fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Lock>, NodeError> {
     let start = |what: &str, error: std::io::Error| {
-        NodeError::Start(format!("dir-data = {:?}: {what}: {error}", folder.display().to_string()))
+        NodeError::Start(format!("dir-data = {:?}: {what}: {error}", dir.display().to_string()))
     };
-    disk.create_private_dir(folder, &is_own_file).map_err(|error| start("cannot be made", error))?;
-    disk.lock(&folder.join("LOCK")).map_err(|error| match error.kind() {
+    disk.create_private_dir(dir, &is_own_file).map_err(|error| start("cannot be made", error))?;
+    disk.lock(&dir.join("LOCK")).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => NodeError::Start(format!(
             "dir-data = {:?} is in use by another matrixkv process; stop it, or give this node a folder of its own",
-            folder.display().to_string()
+            dir.display().to_string()
         )),
         _ => start("cannot be locked", error),
     })
@@ -498,7 +498,7 @@ pub(crate) fn record_for_start(
 
 /// Returns the error with which a node exits if its data directory holds a second cluster, although the node is a
 /// member of the cluster `first`.
-pub(crate) fn second_cluster_error(config: &Config, first: ClusterId, told: Incarnation) -> NodeError {
+pub(crate) fn second_cluster_error(config: &Config, first: ClusterId, incarnation: Incarnation) -> NodeError {
     NodeError::Identity(format!(
         "dir-data = {:?} holds a second cluster: this node founded or joined it with an empty folder, although it is a \
          member of the running {first}. The writes to this node since then are in no other place, and \
@@ -506,7 +506,7 @@ pub(crate) fn second_cluster_error(config: &Config, first: ClusterId, told: Inca
          and the node returns to its cluster. To run this folder instead, stop the other cluster, and set \
          disown-incarnation = {}",
         config.dir_data.display().to_string(),
-        told.number()
+        incarnation.number()
     ))
 }
 
@@ -530,8 +530,8 @@ mod tests {
         config.prophet.prophet_node = true;
         let first = record_for_start(&env, &config, ClusterVersion::BUILD, None).unwrap();
         let refused = Some(NodeRecord { membership: Membership::SecondCluster(ClusterId(7)), ..first });
-        let why = record_for_start(&env, &config, ClusterVersion::BUILD, refused.clone()).unwrap_err();
-        assert!(why.to_string().ends_with("disown-incarnation = 1"), "{why}");
+        let reason = record_for_start(&env, &config, ClusterVersion::BUILD, refused.clone()).unwrap_err();
+        assert!(reason.to_string().ends_with("disown-incarnation = 1"), "{reason}");
         config.disown_incarnation = 1;
         let record = record_for_start(&env, &config, ClusterVersion::BUILD, refused).unwrap();
         assert_matches!(record.membership, Membership::Member(_));
@@ -559,20 +559,20 @@ mod tests {
         let dir_data = std::env::temp_dir().join(format!("matrixkv-former-{}", std::process::id()));
         let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
         config.prophet.prophet_node = true;
-        let mut folder = open(&env, &config).await;
-        let prophet = folder.prophet.clone().unwrap();
+        let mut dir = open(&env, &config).await;
+        let prophet = dir.prophet.clone().unwrap();
         put_meta(&env, &prophet, b"key", Vec::new()).await.unwrap();
-        folder.record.membership = Membership::Removed(ReplicaId(1));
-        folder.save(&env).await.unwrap();
-        let heard = folder.identity().durable();
-        drop((folder, prophet));
+        dir.record.membership = Membership::Removed(ReplicaId(1));
+        dir.save(&env).await.unwrap();
+        let announced = dir.identity().durable();
+        drop((dir, prophet));
         config.prophet.prophet_node = false;
         for name in ["prophet.redb", "prophet.journal"] {
             env.disk().remove(&dir_data.join(name)).unwrap();
         }
-        let folder = open(&env, &config).await;
-        assert!(folder.record.versions.last().unwrap().batch >= heard);
-        drop(folder);
+        let dir = open(&env, &config).await;
+        assert!(dir.record.versions.last().unwrap().batch >= announced);
+        drop(dir);
         let files = env.disk().list(&dir_data).unwrap();
         files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
     }
@@ -595,21 +595,21 @@ mod tests {
     /// The data directory's version must count Prophet's batches too, or a stale copy of a Prophet member could vote
     /// again.
     #[tokio::test]
-    async fn a_version_counts_the_batches_of_both_files() {
+    async fn data_dir_version_counts_store_and_prophet_batches() {
         let env = RealEnv::new().into_platform();
         let dir_data = std::env::temp_dir().join(format!("matrixkv-folder-{}", std::process::id()));
         let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
         config.prophet.prophet_node = true;
-        let folder = open(&env, &config).await;
-        let identity = folder.identity();
-        let prophet = folder.prophet.clone().unwrap();
+        let dir = open(&env, &config).await;
+        let identity = dir.identity();
+        let prophet = dir.prophet.clone().unwrap();
         let before = identity.durable();
         put_meta(&env, &prophet, b"key", Vec::new()).await.unwrap();
         assert_eq!(identity.durable(), before + 1);
-        drop((folder, prophet));
-        let folder = open(&env, &config).await;
-        assert!(folder.record.versions.last().unwrap().batch > before);
-        drop(folder);
+        drop((dir, prophet));
+        let dir = open(&env, &config).await;
+        assert!(dir.record.versions.last().unwrap().batch > before);
+        drop(dir);
         let files = env.disk().list(&dir_data).unwrap();
         files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
     }

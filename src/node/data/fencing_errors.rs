@@ -37,28 +37,28 @@ pub(crate) fn saved_fence_reason(
     last_run: Incarnation,
 ) -> Option<FenceReason> {
     FenceReason::from_saved(&address_book.versions, last_run)
-        .filter(|refusal| config.disown_incarnation < refusal.disown_threshold())
+        .filter(|fence_reason| config.disown_incarnation < fence_reason.disown_threshold())
 }
 
 /// Fails with the node's exit error if `saved`, the result of [`saved_fence_reason`], has a reason.
 pub(crate) fn ensure_not_fenced(config: &Config, saved: Option<FenceReason>) -> Result<(), NodeError> {
-    saved.map_or(Ok(()), |refusal| Err(fenced_error(config, refusal, "a node that refused an earlier start")))
+    saved.map_or(Ok(()), |fence_reason| Err(fenced_error(config, fence_reason, "a node that refused an earlier start")))
 }
 
-/// Returns the exit error for a node that is barred from its cluster because of `refusal`. `witness` describes the peer
-/// that reported this data directory as a stale copy, or its store as removed.
-pub(crate) fn fenced_error(config: &Config, refusal: FenceReason, witness: &str) -> NodeError {
-    let folder = config.dir_data.display().to_string();
-    let number = refusal.disown_threshold();
-    match refusal {
+/// Returns the exit error for a node that is barred from its cluster because of `fence_reason`. `witness` describes the
+/// peer that reported this data directory as a stale copy, or its store as removed.
+pub(crate) fn fenced_error(config: &Config, fence_reason: FenceReason, witness: &str) -> NodeError {
+    let dir = config.dir_data.display().to_string();
+    let number = fence_reason.disown_threshold();
+    match fence_reason {
         FenceReason::StaleCopy(incarnation) => NodeError::Identity(format!(
-            "dir-data = {folder:?} is an old copy: {witness} heard of writes in {incarnation} which this folder does not \
+            "dir-data = {dir:?} is an old copy: {witness} heard of writes in {incarnation} which this folder does not \
              hold, so this node must not take part. {REFILL_ADVICE}. {RESTORE_ADVICE}. If this folder is the original and a copy has run \
              in its place, disown-incarnation = {number} lets it start and gives up what the copy has acknowledged; read \
              docs/reference/copies.md first"
         )),
         FenceReason::GivenUp(_) => NodeError::StoreRemoved(format!(
-            "dir-data = {folder:?} belongs to a store that an administrator removed or gave up as lost: {witness} says so. \
+            "dir-data = {dir:?} belongs to a store that an administrator removed or gave up as lost: {witness} says so. \
              Its shards went on without it since it was removed from the cluster, so it must not take part. It may have \
              writes that a recovery has lost. {REFILL_ADVICE}. To undo a recovery, stop the nodes that went on, and start the \
              others with disown-incarnation = {number}; read docs/reference/copies.md first"
@@ -69,10 +69,10 @@ pub(crate) fn fenced_error(config: &Config, refusal: FenceReason, witness: &str)
 /// Returns the exit error for a node that has committed a different raft entry than its leader has at the same index.
 /// This finding is not persisted, so every start compares the logs again.
 pub(crate) fn forked_log_error(config: &Config, Fork { shard, index }: Fork) -> NodeError {
-    let folder = config.dir_data.display().to_string();
+    let dir = config.dir_data.display().to_string();
     let group = if shard == ShardId::METADATA { "Prophet".into() } else { shard.to_string() };
     NodeError::Identity(format!(
-        "dir-data = {folder:?} has a forked log: the leader of {group} has another entry at index {index} than this node \
+        "dir-data = {dir:?} has a forked log: the leader of {group} has another entry at index {index} than this node \
          has committed, so the other nodes went on from older data. This folder may have the only copy of acknowledged \
          writes, which `matrixkv inspect --rows` prints. {RESTORE_ADVICE}. That discards the writes since the restore. You can also go \
          on without the writes of this folder. {REFILL_ADVICE}"
@@ -80,8 +80,8 @@ pub(crate) fn forked_log_error(config: &Config, Fork { shard, index }: Fork) -> 
 }
 
 /// Formats the store `name` with the reason why this node ignores it, for the log and `ctl status`.
-pub(crate) fn describe_ignored(name: &str, why: IgnoreReason) -> String {
-    match why {
+pub(crate) fn describe_ignored(name: &str, reason: IgnoreReason) -> String {
+    match reason {
         IgnoreReason::Objects => format!("{name}, whose data folder is of another history and refuses this one"),
         IgnoreReason::IsGone => format!("{name}, which was removed or given up and still runs"),
         IgnoreReason::Unproven => format!("{name}, whose data folder is an old copy or has not been compared yet"),
@@ -90,20 +90,20 @@ pub(crate) fn describe_ignored(name: &str, why: IgnoreReason) -> String {
 
 /// Appends a warning to an `error` that advises restarting with an empty data directory, if this node's configuration
 /// names no cluster to join. Following the advice would then bootstrap a second cluster.
-pub(crate) fn add_founding_warning(config: &Config, error: NodeError) -> NodeError {
+pub(crate) fn add_bootstrap_warning(config: &Config, error: NodeError) -> NodeError {
     // No separate check of `peers` is needed, because other peers imply join addresses.
-    let would_found = config.prophet.prophet_node
+    let would_bootstrap = config.prophet.prophet_node
         && config.join_addresses().is_empty()
         && config.prophet.embed_etcd.initial_cluster_state != "existing";
-    let warn = |why: String| {
+    let warn = |reason: String| {
         format!(
-            "{why}. Before this node starts with an empty folder, name a running member of its cluster in `join`, or in \
+            "{reason}. Before this node starts with an empty folder, name a running member of its cluster in `join`, or in \
              `peers` if that is set. Otherwise it may found a second cluster"
         )
     };
     match error {
-        NodeError::Identity(why) if would_found => NodeError::Identity(warn(why)),
-        NodeError::StoreRemoved(why) if would_found => NodeError::StoreRemoved(warn(why)),
+        NodeError::Identity(reason) if would_bootstrap => NodeError::Identity(warn(reason)),
+        NodeError::StoreRemoved(reason) if would_bootstrap => NodeError::StoreRemoved(warn(reason)),
         other => other,
     }
 }

@@ -45,7 +45,7 @@ const CLOCK_JUMP_TICKS_MAX: u32 = 10;
 /// The number of ticks for which the driver keeps running while a sync is queued behind the engine's own flush. Such a
 /// disk is busy rather than stalled, and an election would only fail the writes in flight. Meanwhile the shards commit
 /// with a quorum of followers.
-const SYNC_TICKS_DURING_FLUSH: u32 = 30;
+const SYNC_BEHIND_FLUSH_TICKS_MAX: u32 = 30;
 
 /// A state machine that [`drive`] can run: Store or Prophet.
 pub(crate) trait DrivenMachine: Send + 'static {
@@ -199,15 +199,15 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let clock = self.env.now();
         let is_flush_behind = self.engine.is_flush_behind();
         let pause = self.pacer.pauses_until(clock, is_flush_behind);
-        let waits = self.machine.pause_copying(pause.is_some());
-        probe!(Commits, waits && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
-        probe!(Commits, waits && !is_flush_behind, "the rows of a snapshot or of garbage give way to clients");
+        let is_copying_paused = self.machine.pause_copying(pause.is_some());
+        probe!(Commits, is_copying_paused && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
+        probe!(Commits, is_copying_paused && !is_flush_behind, "the rows of a snapshot or of garbage give way to clients");
         let lag = self.engine.flush_lag();
         let now = self.machine_time(clock);
         let released = self.machine.throttle_writes(now, lag);
         self.setup.metrics.throttled_writes(released as u64);
-        let glance = self.machine.has_throttled_writes().then(|| clock + FLUSH_POLL_INTERVAL);
-        let end = pause.filter(|_| waits).into_iter().chain(glance).fold(self.next_tick, Instant::min);
+        let throttle_recheck_at = self.machine.has_throttled_writes().then(|| clock + FLUSH_POLL_INTERVAL);
+        let end = pause.filter(|_| is_copying_paused).into_iter().chain(throttle_recheck_at).fold(self.next_tick, Instant::min);
         // The entries and rows of a ready cycle must fit into a WAL segment, together with those of the preceding
         // cycles.
         let room = self.engine.segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
@@ -257,7 +257,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let is_tick = self.env.now() >= self.next_tick;
         if is_tick && self.is_sync_overdue() {
             probe!(Commits, "a store waits for a sync that has taken a whole tick");
-            let _underway = self.setup.watchdog.begin_turn();
+            let _guard = self.setup.watchdog.begin_turn();
             self.syncs.completed().await;
         }
         poll_immediate(self.syncs.completed()).await;
@@ -298,10 +298,10 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         if waits_for_flush {
             self.backlog_sync_deadline = now + tick;
         }
-        let is_excused = waits_for_flush || began <= self.backlog_sync_deadline;
-        let is_beside_flush = is_excused && now.since(began) < tick * SYNC_TICKS_DURING_FLUSH;
-        probe!(Commits, is_beside_flush, "a store goes on while a sync waits behind its flush");
-        !is_beside_flush
+        let is_delay_expected = waits_for_flush || began <= self.backlog_sync_deadline;
+        let may_continue = is_delay_expected && now.since(began) < tick * SYNC_BEHIND_FLUSH_TICKS_MAX;
+        probe!(Commits, may_continue, "a store goes on while a sync waits behind its flush");
+        !may_continue
     }
 
     fn tick(&mut self) -> Result<(), EngineError> {
@@ -315,7 +315,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.engine.check().inspect_err(|error| self.report_disk_error(error))?;
         let now = self.machine_time(clock);
         self.machine.step(now, M::tick());
-        if let Some(slack) = self.setup.flusher.poll_slack(&self.env, &self.engine, self.machine.live_bytes()) {
+        if let Some(slack) = self.setup.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes()) {
             self.machine.set_slack(slack, self.engine.space_needed_for_flush(self.setup.disk_reserve));
         }
         Ok(())
@@ -324,8 +324,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     /// Runs one ready cycle: collects the state machine's writes, commits or stages them, and sends its messages.
     async fn turn(&mut self) -> Result<(), EngineError> {
         // The state machine reads rows on this thread, and a read can hang on the disk just like a commit.
-        let watch = self.setup.watchdog.clone();
-        let _underway = watch.begin_turn();
+        let watchdog = self.setup.watchdog.clone();
+        let _guard = watchdog.begin_turn();
         let mut batch = Batch::new(self.view.take().unwrap_or_else(|| self.engine.view()));
         let began = self.env.now();
         let scanned_before = rows_scanned();
@@ -334,7 +334,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.work.bytes += batch.bytes();
         // Report the trace events that do not depend on the commit before any time passes. The simulator's checks
         // assume that an event happened at the time at which it is reported.
-        trace_events.extract_if(.., |fact| fact.precedes_commit()).for_each(|fact| self.env.observe(&fact));
+        trace_events.extract_if(.., |event| event.precedes_commit()).for_each(|event| self.env.observe(&event));
         let work = std::mem::take(&mut self.work);
         self.env.compute(work).await;
         self.setup
@@ -350,7 +350,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         if batch.is_empty() {
             self.view = Some(batch.into_view()).filter(|view| !view.has_stale_gaps());
         } else {
-            trace_events.iter().filter_map(TraceEvent::before_commit).for_each(|fact| self.env.observe(&fact));
+            trace_events.iter().filter_map(TraceEvent::before_commit).for_each(|event| self.env.observe(&event));
             match if M::MAY_STAGE && !batch.must_wait_for_sync() { self.engine.stage(batch) } else { Err(batch) } {
                 Ok(number) => staged = must_sync.then_some(number),
                 Err(batch) => space = self.commit(batch).await.inspect_err(|error| self.report_disk_error(error))?,
@@ -360,10 +360,10 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         }
         // Emit the trace events that declare new log entries durable only if the engine really synced, regardless of
         // what the state machine assumes.
-        let is_new = |fact: &mut TraceEvent| matches!(fact, TraceEvent::LogPersisted { is_new: true, .. });
+        let is_new = |event: &mut TraceEvent| matches!(event, TraceEvent::LogPersisted { is_new: true, .. });
         let is_synced = staged.is_none() && self.engine.last_durable() > durable;
-        let unsynced: Vec<_> = trace_events.extract_if(.., |fact| !is_synced && is_new(fact)).collect();
-        trace_events.iter().for_each(|fact| self.emit_trace_event(fact));
+        let unsynced: Vec<_> = trace_events.extract_if(.., |event| !is_synced && is_new(event)).collect();
+        trace_events.iter().for_each(|event| self.emit_trace_event(event));
         staged.into_iter().for_each(|number| self.syncs.require_sync(number));
         probe!(
             Commits,
@@ -395,7 +395,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             trace_events
                 .iter()
                 .filter(|_| batch <= self.engine.last_durable())
-                .for_each(|fact| self.emit_trace_event(fact));
+                .for_each(|event| self.emit_trace_event(event));
             all.extend(sends);
         }
         if !all.is_empty() {
@@ -407,16 +407,16 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     async fn commit(&mut self, batch: Batch) -> Result<Option<Space>, EngineError> {
         let began = self.env.now();
         let must_sync = batch.must_sync();
-        let is_brief = self.engine.is_fast_commit(&batch);
-        let writes_through = self.engine.forced_checkpoints();
+        let is_fast = self.engine.is_fast_commit(&batch);
+        let checkpoints_before = self.engine.forced_checkpoints();
         let committer = self.engine.clone();
         let disk = self.env.shared_disk();
-        let folder = self.setup.data_dir.clone();
-        let work = move || committer.commit(batch).map(|()| disk.space(&folder).ok());
-        let pool = if is_brief { BlockingPool::Inline } else { BlockingPool::General };
+        let dir = self.setup.data_dir.clone();
+        let work = move || committer.commit(batch).map(|()| disk.space(&dir).ok());
+        let pool = if is_fast { BlockingPool::Inline } else { BlockingPool::General };
         let space = self.env.offload_to(pool, work).await?;
         self.setup.metrics.record_commit(self.env.now().since(began));
-        if self.engine.forced_checkpoints() > writes_through {
+        if self.engine.forced_checkpoints() > checkpoints_before {
             self.env.observe(&TraceEvent::Disk(DiskEvent::WroteThrough(self.setup.flusher.file)));
         }
         if must_sync {
@@ -437,21 +437,21 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let reserve = self.setup.disk_reserve;
         if (reserve / 2..reserve).contains(&space.available) && !self.engine.must_flush() {
             let engine = self.engine.clone();
-            let _underway = self.setup.watchdog.begin_turn();
-            self.env.offload(move || engine.close_segment()).await.inspect_err(|error| failed(&self.env, error))?;
+            let _guard = self.setup.watchdog.begin_turn();
+            self.env.offload(move || engine.close_segment()).await.inspect_err(|error| report_disk_failure(&self.env, error))?;
             self.setup.flusher.start_if_needed(&self.env, &self.engine);
         }
         Ok(())
     }
 
-    fn emit_trace_event(&self, fact: &TraceEvent) {
-        self.setup.metrics.record_trace_event(fact);
-        self.setup.metrics.telemetry.record_trace_event(fact, || self.env.now());
-        self.env.observe(fact);
+    fn emit_trace_event(&self, event: &TraceEvent) {
+        self.setup.metrics.record_trace_event(event);
+        self.setup.metrics.telemetry.record_trace_event(event, || self.env.now());
+        self.env.observe(event);
     }
 
     fn report_disk_error(&self, error: &EngineError) {
-        failed(&self.env, error);
+        report_disk_failure(&self.env, error);
     }
 }
 
@@ -460,7 +460,7 @@ fn cpu_time_budget(work: &CpuWork) -> Duration {
     Duration::from_nanos(work.inputs * 50_000 + work.rows_scanned * 5_000 + work.bytes * 10)
 }
 
-fn failed(env: &Platform, error: &EngineError) {
+fn report_disk_failure(env: &Platform, error: &EngineError) {
     env.observe(&TraceEvent::Disk(DiskEvent::Failed(error.to_string())));
 }
 
@@ -498,24 +498,24 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_read_that_hangs_is_noticed() {
+    async fn watchdog_detects_a_hung_read() {
         let env = RealEnv::new().into_platform();
         let limit = Duration::from_millis(80);
-        let folder = std::env::temp_dir().join(format!("matrixkv-drive-{}", std::process::id()));
-        env.disk().create_dir(&folder).unwrap();
-        let engine = Engine::open(env.disk(), &folder.join("hangs.redb")).unwrap();
+        let dir = std::env::temp_dir().join(format!("matrixkv-drive-{}", std::process::id()));
+        env.disk().create_dir(&dir).unwrap();
+        let engine = Engine::open(env.disk(), &dir.join("hangs.redb")).unwrap();
         let (release, held): (Sender<()>, _) = channel();
         let (input, inbox) = inbox(1, 1);
         let setup = DriverSetup {
             tick_interval: limit,
             watchdog: Watchdog::default(),
             last_tick: LastTick::default(),
-            data_dir: folder.clone(),
+            data_dir: dir.clone(),
             disk_reserve: 0,
-            flusher: Flusher::new(&folder, "hangs.redb", &matrixkv_base::config::Config::default().limits),
+            flusher: Flusher::new(&dir, "hangs.redb", &matrixkv_base::config::Config::default().limits),
             metrics: Arc::default(),
         };
-        let watch = setup.watchdog.clone();
+        let watchdog = setup.watchdog.clone();
         let (end, ended) = tokio::sync::oneshot::channel();
         let own_env = env.clone();
         env.spawn("driver", async move {
@@ -523,11 +523,11 @@ mod tests {
             end.send(drive(own_env, engine, HangingMachine(held), &mut inbox, setup, |_, _| {}).await.map(drop))
                 .unwrap()
         });
-        let reported = within(&env, limit * 50, watch.run(env.clone(), limit)).await;
+        let reported = within(&env, limit * 50, watchdog.run(env.clone(), limit)).await;
         assert!(reported.is_some(), "the watchdog did not notice");
         drop((release, input));
         ended.await.unwrap().unwrap();
-        let files = env.disk().list(&folder).unwrap();
-        files.iter().for_each(|file| env.disk().remove(&folder.join(file)).unwrap());
+        let files = env.disk().list(&dir).unwrap();
+        files.iter().for_each(|file| env.disk().remove(&dir.join(file)).unwrap());
     }
 }

@@ -21,7 +21,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The interval between two checks for reclaimable space.
-const SLACK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RECLAIM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the background flushes of one engine. All clones share their state, so only one flush runs at a time.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ pub(crate) struct Flusher {
     /// The disk space in bytes to keep free (`limits.disk-reserve`).
     reserve: u64,
     state: Arc<Mutex<FlusherState>>,
-    last_slack_check: Instant,
+    last_reclaim_check: Instant,
 }
 
 struct FlusherState {
@@ -42,7 +42,7 @@ struct FlusherState {
     reclaimer: Reclaimer,
     /// A pending check for reclaimable space. The inner value is the size of the live rows, if the state machine tracks
     /// it.
-    pending_slack_check: Option<Option<LiveBytes>>,
+    pending_reclaim_check: Option<Option<LiveBytes>>,
     /// The reusable bytes inside the data files, as measured by the last check. `None` once the driver has taken the
     /// value.
     slack: Option<u64>,
@@ -63,23 +63,23 @@ fn lock(state: &Mutex<FlusherState>) -> MutexGuard<'_, FlusherState> {
 }
 
 impl Flusher {
-    /// Creates the flusher for the engine whose data file is `file` in `folder`.
-    pub fn new(folder: &Path, file: &'static str, limits: &Limits) -> Flusher {
+    /// Creates the flusher for the engine whose data file is `file` in `dir`.
+    pub fn new(dir: &Path, file: &'static str, limits: &Limits) -> Flusher {
         let reclaimer = Reclaimer::new(limits.file_slack_max, limits.disk_reserve);
         let state = FlusherState {
             is_running: false,
             is_writing: false,
             reclaimer,
-            pending_slack_check: None,
+            pending_reclaim_check: None,
             slack: None,
             shrinking: None,
         };
         Flusher {
             file,
-            path: folder.join(file),
+            path: dir.join(file),
             reserve: limits.disk_reserve,
             state: Arc::new(Mutex::new(state)),
-            last_slack_check: Instant::default(),
+            last_reclaim_check: Instant::default(),
         }
     }
 
@@ -97,12 +97,12 @@ impl Flusher {
 
     /// Periodically measures the slack (reusable bytes) in the files, and starts reclaiming space. Called on every
     /// tick. Returns each new measurement once.
-    pub fn poll_slack(&mut self, env: &Platform, engine: &Engine, live: Option<LiveBytes>) -> Option<u64> {
+    pub fn poll_reusable_bytes(&mut self, env: &Platform, engine: &Engine, live: Option<LiveBytes>) -> Option<u64> {
         let mut state = lock(&self.state);
-        if env.now().since(self.last_slack_check) >= SLACK_CHECK_INTERVAL {
-            (self.last_slack_check, state.pending_slack_check) = (env.now(), Some(live));
+        if env.now().since(self.last_reclaim_check) >= RECLAIM_CHECK_INTERVAL {
+            (self.last_reclaim_check, state.pending_reclaim_check) = (env.now(), Some(live));
         }
-        let has_work = state.pending_slack_check.is_some() || engine.can_release_space();
+        let has_work = state.pending_reclaim_check.is_some() || engine.can_release_space();
         let slack = state.slack.take();
         drop(state);
         if has_work {
@@ -149,20 +149,20 @@ impl FlushTask {
             let engine = self.engine.clone();
             let disk = self.env.shared_disk();
             let path = self.path.clone();
-            let (look, shrinking, mut reclaimer) = {
+            let (slack_check, shrinking, mut reclaimer) = {
                 let mut state = lock(&self.state);
                 state.is_writing =
-                    state.pending_slack_check.is_none() && (engine.must_flush() || state.shrinking.is_some());
-                (state.pending_slack_check.take(), state.shrinking, state.reclaimer)
+                    state.pending_reclaim_check.is_none() && (engine.must_flush() || state.shrinking.is_some());
+                (state.pending_reclaim_check.take(), state.shrinking, state.reclaimer)
             };
             // Measure the reclaimable space first, because a busy engine always has something to flush and would starve
             // the check.
-            if let Some(live) = look {
-                let look =
+            if let Some(live) = slack_check {
+                let slack_check =
                     move || engine.check_slack(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer));
-                let ((slack, due), reclaimer) = self.env.offload(look).await?;
+                let ((slack, new_shrink_job), reclaimer) = self.env.offload(slack_check).await?;
                 let mut state = lock(&self.state);
-                (state.reclaimer, state.slack, state.shrinking) = (reclaimer, Some(slack), shrinking.or(due));
+                (state.reclaimer, state.slack, state.shrinking) = (reclaimer, Some(slack), shrinking.or(new_shrink_job));
             } else if engine.must_flush() {
                 self.flush().await?;
             } else if let Some(shrinking) = shrinking {
@@ -186,8 +186,8 @@ impl FlushTask {
 
     /// Returns whether the disk has space above the reserve, which deferrable work requires.
     fn has_space(&self) -> bool {
-        let folder = self.path.parent().expect("the engine's file has a parent directory");
-        self.env.disk().space(folder).is_ok_and(|space| space.available > self.reserve)
+        let dir = self.path.parent().expect("the engine's file has a parent directory");
+        self.env.disk().space(dir).is_ok_and(|space| space.available > self.reserve)
     }
 
     async fn flush(&self) -> Result<(), EngineError> {

@@ -9,7 +9,7 @@ use crate::budget::semaphore;
 
 /// Every n-th input is taken from the queue of client requests if possible, so that a flood of other inputs cannot
 /// starve clients.
-const REQUEST_EVERY: u32 = 4;
+const CLIENT_REQUEST_PERIOD: u32 = 4;
 /// A request counts as small if its size is at most the inbox's byte limit divided by this number.
 const SMALL_REQUEST_DIVISOR: usize = 1024;
 
@@ -50,9 +50,9 @@ impl<I> InboxSender<I> {
     /// Queues a client request, or returns `false` if there is no room. A large request must leave half of the byte
     /// limit free for other inputs, and a small one a quarter.
     pub fn send_request(&self, bytes: usize, input: I) -> bool {
-        let spared =
+        let headroom =
             if bytes > self.bytes_max / SMALL_REQUEST_DIVISOR { self.bytes_max / 2 } else { self.bytes_max / 4 };
-        let fits = self.byte_permits.available_permits() >= (bytes + spared).min(self.bytes_max);
+        let fits = self.byte_permits.available_permits() >= (bytes + headroom).min(self.bytes_max);
         fits && self.put(&self.requests, bytes, input)
     }
 
@@ -68,9 +68,9 @@ impl<I> InboxSender<I> {
         self.queue.is_closed()
     }
 
-    fn put(&self, lane: &mpsc::Sender<QueuedInput<I>>, bytes: usize, input: I) -> bool {
+    fn put(&self, queue: &mpsc::Sender<QueuedInput<I>>, bytes: usize, input: I) -> bool {
         let permit = self.byte_permits.clone().try_acquire_many_owned(bytes.min(self.bytes_max) as u32);
-        permit.is_ok_and(|permit| lane.try_send((input, permit)).is_ok())
+        permit.is_ok_and(|permit| queue.try_send((input, permit)).is_ok())
     }
 }
 
@@ -92,7 +92,7 @@ impl<I> Inbox<I> {
 
     /// Returns the next input with its size in bytes, without waiting.
     pub fn try_recv(&mut self) -> Result<(I, usize), mpsc::error::TryRecvError> {
-        let [first, second] = match self.received_count.wrapping_add(1).is_multiple_of(REQUEST_EVERY) {
+        let [first, second] = match self.received_count.wrapping_add(1).is_multiple_of(CLIENT_REQUEST_PERIOD) {
             true => [&mut self.requests, &mut self.queue],
             false => [&mut self.queue, &mut self.requests],
         };
@@ -118,13 +118,13 @@ mod tests {
     }
 
     #[test]
-    fn other_inputs_overtake_requests_and_keep_their_share() {
+    fn client_requests_have_lower_priority_and_cannot_fill_the_inbox() {
         let (sender, mut inbox) = inbox(5, 4096);
         assert!(sender.send_request(2000, 'r') && !sender.send_request(2000, 'x'));
         assert!("stuv".chars().all(|request| sender.send_request(1, request)) && !sender.send_request(1, 'x'));
         assert!("abcd".chars().all(|other| sender.send(500, other)));
-        let taken: String = std::iter::from_fn(|| inbox.try_recv().ok()).map(|(input, _)| input).collect();
-        assert_eq!(taken, "abcrdstuv");
+        let received: String = std::iter::from_fn(|| inbox.try_recv().ok()).map(|(input, _)| input).collect();
+        assert_eq!(received, "abcrdstuv");
     }
 
     #[test]

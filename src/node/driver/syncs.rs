@@ -58,15 +58,15 @@ impl<S> SyncQueue<S> {
 
     /// Starts a sync if one is needed and none is in flight. With `writes_all`, staged batches that need no sync are
     /// written out as well.
-    pub fn start_if_needed(&mut self, env: &Platform, engine: &Engine, folder: &Path, writes_all: bool) {
+    pub fn start_if_needed(&mut self, env: &Platform, engine: &Engine, dir: &Path, writes_all: bool) {
         let must_sync = self.needed_batch > self.durable_batch;
         if self.in_flight.is_some() || self.completed.is_some() || !(must_sync || writes_all && engine.has_staged()) {
             return;
         }
         let engine = engine.clone();
         let disk = env.shared_disk();
-        let folder = folder.to_owned();
-        let work = env.offload(move || engine.sync(must_sync).map(|()| disk.space(&folder).ok()));
+        let dir = dir.to_owned();
+        let work = env.offload(move || engine.sync(must_sync).map(|()| disk.space(&dir).ok()));
         self.in_flight =
             Some(InFlightSync { work: Box::pin(work), started_at: env.now(), covered_batch: self.needed_batch });
     }
@@ -92,10 +92,10 @@ impl<S> SyncQueue<S> {
 
     /// Takes the result and the start time of the completed sync, if there is one.
     pub fn take_completed(&mut self, engine: &Engine) -> Option<(SyncResult, Instant)> {
-        let ended = self.completed.take()?;
+        let completed = self.completed.take()?;
         // The sync has also covered the batches that were staged while it waited for a thread.
         self.durable_batch = self.durable_batch.max(engine.last_durable());
-        Some(ended)
+        Some(completed)
     }
 
     /// Holds the messages and trace events of the last ready cycle until every batch that needs a sync so far is

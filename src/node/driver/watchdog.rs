@@ -53,17 +53,17 @@ impl Watchdog {
     /// Fails once a disk operation has been running for longer than `limit`. Returns `Ok` when all other clones have
     /// been dropped.
     pub async fn run(self, env: Platform, limit: Duration) -> Result<(), NodeError> {
-        let mut seen = None;
-        let mut looks = 0;
+        let mut last_progress = None;
+        let mut stalled_checks = 0;
         let turns = Arc::downgrade(&self.0);
         drop(self);
         loop {
             env.sleep(limit / CHECKS_PER_TIMEOUT).await;
             let Some(turns) = turns.upgrade() else { return Ok(()) };
             let current = Watchdog(turns).progress_if_busy();
-            looks = if current.is_some() && current == seen { looks + 1 } else { 0 };
-            seen = current;
-            if looks >= CHECKS_PER_TIMEOUT {
+            stalled_checks = if current.is_some() && current == last_progress { stalled_checks + 1 } else { 0 };
+            last_progress = current;
+            if stalled_checks >= CHECKS_PER_TIMEOUT {
                 return Err(NodeError::DiskStalled(limit));
             }
         }
@@ -85,20 +85,20 @@ mod tests {
     #[tokio::test]
     async fn reports_a_hung_turn_but_not_many_short_ones() {
         let env = RealEnv::new().into_platform();
-        let watch = Watchdog::default();
+        let watchdog = Watchdog::default();
         let limit = Duration::from_millis(80);
         let busy = async {
             loop {
-                let _turn = watch.begin_turn();
+                let _turn = watchdog.begin_turn();
                 env.sleep(Duration::from_millis(5)).await;
             }
         };
         let many = within(&env, limit * 5, async {
-            tokio::select! { biased; reported = watch.clone().run(env.clone(), limit) => reported, () = busy => unreachable!() }
+            tokio::select! { biased; reported = watchdog.clone().run(env.clone(), limit) => reported, () = busy => unreachable!() }
         });
         assert!(many.await.is_none());
-        let _hangs = watch.begin_turn();
-        let reported = within(&env, limit * 50, watch.clone().run(env.clone(), limit)).await;
+        let _hangs = watchdog.begin_turn();
+        let reported = within(&env, limit * 50, watchdog.clone().run(env.clone(), limit)).await;
         assert!(reported.unwrap().unwrap_err().to_string().contains("limits.disk-stall-max"));
     }
 }

@@ -46,26 +46,26 @@ pub(crate) struct Dedup {
 
 impl Dedup {
     /// Returns whether this envelope arrives for the first time, and records it as seen.
-    pub(super) fn is_new(&mut self, origin: EnvelopeId) -> bool {
-        if !self.senders.contains_key(&origin.node) && self.senders.len() >= SENDERS_MAX {
+    pub(super) fn is_new(&mut self, envelope_id: EnvelopeId) -> bool {
+        if !self.senders.contains_key(&envelope_id.node) && self.senders.len() >= SENDERS_MAX {
             return false;
         }
-        let window = self.senders.entry(origin.node).or_default();
-        if origin.incarnation < window.incarnation {
+        let window = self.senders.entry(envelope_id.node).or_default();
+        if envelope_id.incarnation < window.incarnation {
             return false;
         }
-        if origin.incarnation > window.incarnation {
-            *window = DedupWindow { incarnation: origin.incarnation, ..DedupWindow::default() };
+        if envelope_id.incarnation > window.incarnation {
+            *window = DedupWindow { incarnation: envelope_id.incarnation, ..DedupWindow::default() };
         }
-        if origin.seq <= window.floor || !window.seen.insert(origin.seq) {
+        if envelope_id.seq <= window.floor || !window.seen.insert(envelope_id.seq) {
             return false;
         }
         if window.seen.len() > WINDOW_SIZE.get() {
             window.floor = window.seen.pop_first().expect("the window is not empty");
         }
         invariant!(
-            window.incarnation == origin.incarnation
-                && (origin.seq <= window.floor || window.seen.contains(&origin.seq)),
+            window.incarnation == envelope_id.incarnation
+                && (envelope_id.seq <= window.floor || window.seen.contains(&envelope_id.seq)),
             "an accepted envelope was not recorded as seen"
         );
         invariant!(
@@ -80,32 +80,32 @@ impl Dedup {
 mod tests {
     use super::*;
 
-    fn origin(incarnation: u64, seq: u64) -> EnvelopeId {
+    fn envelope_id(incarnation: u64, seq: u64) -> EnvelopeId {
         EnvelopeId { node: NodeToken(1), incarnation: Incarnation(incarnation), seq }
     }
 
     #[test]
     fn sequence_number_is_accepted_once_in_any_order() {
         let mut dedup = Dedup::default();
-        assert!(dedup.is_new(origin(1, 5)) && dedup.is_new(origin(1, 3)));
-        assert!(!dedup.is_new(origin(1, 5)) && !dedup.is_new(origin(1, 3)));
+        assert!(dedup.is_new(envelope_id(1, 5)) && dedup.is_new(envelope_id(1, 3)));
+        assert!(!dedup.is_new(envelope_id(1, 5)) && !dedup.is_new(envelope_id(1, 3)));
     }
 
     #[test]
-    fn an_earlier_incarnation_is_never_new() {
+    fn envelope_from_before_sender_restart_is_rejected() {
         let mut dedup = Dedup::default();
-        assert!(dedup.is_new(origin(2, 1)));
-        assert!(!dedup.is_new(origin(1, 9)));
-        assert!(dedup.is_new(origin(3, 1)));
+        assert!(dedup.is_new(envelope_id(2, 1)));
+        assert!(!dedup.is_new(envelope_id(1, 9)));
+        assert!(dedup.is_new(envelope_id(3, 1)));
     }
 
     #[test]
     fn memory_is_bounded_and_evicted_numbers_count_as_seen() {
         let mut dedup = Dedup::default();
         for seq in 10..10 + 2 * WINDOW_SIZE.get() as u64 {
-            assert!(dedup.is_new(origin(1, seq)));
+            assert!(dedup.is_new(envelope_id(1, seq)));
         }
-        assert!(!dedup.is_new(origin(1, 1)) && !dedup.is_new(origin(1, 11)));
+        assert!(!dedup.is_new(envelope_id(1, 1)) && !dedup.is_new(envelope_id(1, 11)));
         assert!(dedup.senders[&NodeToken(1)].seen.len() <= WINDOW_SIZE.get());
     }
 }

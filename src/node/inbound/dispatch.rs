@@ -41,7 +41,7 @@ const SEALED_MESSAGE: &str = "this single node has users and no TLS, and takes n
                       security.trusted-networks";
 
 /// Returns whether a node that belongs to no cluster yet may send `body`. It may only respond, join and register.
-fn may_newcomer_send(body: &Body) -> bool {
+fn is_allowed_without_cluster(body: &Body) -> bool {
     let Body::Request { request, .. } = body else { return matches!(body, Body::Response { .. }) };
     matches!(request, Request::Join(_) | Request::Prophet(ProphetRequest::Register(_)))
 }
@@ -121,9 +121,9 @@ impl Dispatcher {
                 // A connection from a foreign cluster may show that this node bootstrapped a second cluster by mistake,
                 // in which case it exits. Skip that check if `peers` lists other hosts: the node then reports not ready
                 // instead, and keeps running so that its keys can be backed up.
-                let may_end = channels == [Channel::Member] && !has_other_peers(&self.context.config);
-                if let Some(peer) = peer.filter(|_| may_end && self.may_be_second_cluster()) {
-                    self.context.network.overhear(peer.cluster);
+                let may_exit = channels == [Channel::Member] && !has_other_peers(&self.context.config);
+                if let Some(peer) = peer.filter(|_| may_exit && self.may_be_second_cluster()) {
+                    self.context.network.inspect_next_connection(peer.cluster);
                 }
             }
             NetworkEvent::ForeignRaftMessage { peer } => {
@@ -163,7 +163,7 @@ impl Dispatcher {
     fn on_message(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
         // A sender without a cluster id could belong to any cluster. One of our own nodes may send requests before it
         // has registered, and is told to retry.
-        if sender.identity.cluster.is_none() && !may_newcomer_send(&body) {
+        if sender.identity.cluster.is_none() && !is_allowed_without_cluster(&body) {
             return self.refuse(&via, body, "the requesting node is in no cluster yet: it may only join and register");
         }
         // A sealed node (a single node with users but no TLS) never calls itself over the network, so this sender is an
@@ -173,7 +173,7 @@ impl Dispatcher {
             return self.refuse(&via, body, SEALED_MESSAGE);
         }
         // Deduplication tracks a limited number of senders, and nodes without a store could use up those slots.
-        let is_remembered = || {
+        let needs_dedup = || {
             matches!(
                 body,
                 Body::Request {
@@ -187,7 +187,7 @@ impl Dispatcher {
                 }
             )
         };
-        if sender.identity.store.is_none() && is_remembered() {
+        if sender.identity.store.is_none() && needs_dedup() {
             return self.refuse(&via, body, "the requesting node has no store yet");
         }
         if !body.is_valid() {
@@ -209,7 +209,7 @@ impl Dispatcher {
     fn deliver(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
         // A sealed node (a single node with users but no TLS) rejects messages from other nodes. Do that only after the
         // fencing check, which must still be able to tell a removed store to exit.
-        if !may_newcomer_send(&body) && self.seal.is_sealed() {
+        if !is_allowed_without_cluster(&body) && self.seal.is_sealed() {
             return self.refuse(&via, body, SEALED_MESSAGE);
         }
         address_change::allow_from_message(self.context.network.allowed(), &sender.identity, &via, &body);
@@ -282,18 +282,18 @@ impl Dispatcher {
     }
 
     /// Rejects a message. Most requests get an error response, so that their sender does not wait for a timeout.
-    fn refuse(&self, via: &ReplyPath, body: Body, why: &str) {
+    fn refuse(&self, via: &ReplyPath, body: Body, reason: &str) {
         let Body::Request { call, request } = body else { return };
         let response = match request {
-            Request::Data(_) => Response::Data(DataReply::Refused(Refusal::unavailable(why.into()))),
+            Request::Data(_) => Response::Data(DataReply::Refused(Refusal::unavailable(reason.into()))),
             Request::Routes => Response::Routes { routes: Vec::new(), stores: Vec::new() },
             Request::Prophet(_) | Request::RelayedProphet { .. } => {
-                Response::Prophet(ProphetReply::RetryLater(why.into()))
+                Response::Prophet(ProphetReply::RetryLater(reason.into()))
             }
             Request::Forward(_) | Request::Etcd(_) => Response::NotForwarded,
-            Request::Poll(_) => Response::Polled(Err(why.into())),
-            Request::AcquireSharedSnapshot(_) => Response::SharedSnapshot(Err(why.into())),
-            Request::Join(_) => Response::Join(JoinReply::RetryLater(why.into())),
+            Request::Poll(_) => Response::Polled(Err(reason.into())),
+            Request::AcquireSharedSnapshot(_) => Response::SharedSnapshot(Err(reason.into())),
+            Request::Join(_) => Response::Join(JoinReply::RetryLater(reason.into())),
             // Only nodes of this cluster may send these requests, so drop them without a response.
             Request::GetDataDirVersion
             | Request::RecordDataDirVersion
@@ -381,9 +381,9 @@ impl Dispatcher {
             (Channel::Client, Request::RecordDataDirVersion) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::DataDirVersion(None) });
             }
-            (Channel::Client | Channel::Member, Request::Restore(question)) => {
-                let answer = self.context.status().restore().respond(self.context.identity.get().store, *question);
-                self.context.network.reply(&via, Body::Response { call, response: Response::Restore(answer) });
+            (Channel::Client | Channel::Member, Request::Restore(query)) => {
+                let reply = self.context.status().restore().respond(self.context.identity.get().store, *query);
+                self.context.network.reply(&via, Body::Response { call, response: Response::Restore(reply) });
             }
             (Channel::Client, Request::Routes) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.routes() });
@@ -427,28 +427,28 @@ impl Dispatcher {
                 let response = Response::LongLocks(self.transactions.local_long_locks());
                 self.context.network.reply(&via, Body::Response { call, response });
             }
-            (Channel::Client, Request::ConsistentSnapshot(cut, step)) => {
+            (Channel::Client, Request::ConsistentSnapshot(snapshot, step)) => {
                 // Ignore duplicates. If the steps that pause and resume writes arrived again later, the store would
                 // take its part of the consistent snapshot again, at a different point in time.
                 if self.is_new(&sender) {
-                    transactions::step_consistent_snapshot(&self.context, &self.store, reply_to, cut, step);
+                    transactions::step_consistent_snapshot(&self.context, &self.store, reply_to, snapshot, step);
                 }
             }
             (Channel::Client, Request::AcquireSharedSnapshot(needed)) => {
                 // A duplicate would count as another reader, which never releases the shared snapshot.
                 if self.is_new(&sender) {
                     let context = self.context.clone();
-                    let cuts = self.consistent_snapshots.clone();
+                    let snapshots = self.consistent_snapshots.clone();
                     self.context.env.spawn("share a cut", async move {
-                        let response = Response::SharedSnapshot(cuts.host_shared(needed).await);
+                        let response = Response::SharedSnapshot(snapshots.host_shared(needed).await);
                         context.network.reply(&via, Body::Response { call, response });
                     });
                 }
             }
-            (Channel::Client, Request::ReleaseSharedSnapshot(cut)) => {
+            (Channel::Client, Request::ReleaseSharedSnapshot(snapshot)) => {
                 // A duplicate would release the shared snapshot while another reader still uses it.
                 if self.is_new(&sender) {
-                    self.consistent_snapshots.release_shared(cut);
+                    self.consistent_snapshots.release_shared(snapshot);
                     self.context.network.reply(
                         &via,
                         Body::Response {
@@ -571,8 +571,8 @@ impl Dispatcher {
                 }
             }
             Request::LongLocks => drop(reply.send(Response::LongLocks(self.transactions.local_long_locks()))),
-            Request::ConsistentSnapshot(cut, step) => {
-                transactions::step_consistent_snapshot(&self.context, &self.store, ReplyTo::Local(reply), cut, step)
+            Request::ConsistentSnapshot(snapshot, step) => {
+                transactions::step_consistent_snapshot(&self.context, &self.store, ReplyTo::Local(reply), snapshot, step)
             }
             Request::GetDataDirVersion | Request::RecordDataDirVersion => {
                 drop(reply.send(Response::DataDirVersion(None)))

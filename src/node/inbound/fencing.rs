@@ -85,36 +85,36 @@ impl FencingGate {
         for reply in decision.replies {
             self.context.network.reply(&message.via, reply);
         }
-        if let Some(why) = decision.newly_ignored {
-            log::warn!("this node ignores {}; {IGNORED_NODE_HELP}", fencing_errors::describe_ignored(&name(), why));
+        if let Some(reason) = decision.newly_ignored {
+            log::warn!("this node ignores {}; {IGNORED_NODE_HELP}", fencing_errors::describe_ignored(&name(), reason));
         }
-        let mut passing = Vec::new();
+        let mut deliverable = Vec::new();
         if decision.is_admitted {
-            passing = self.held.release(now, &from);
+            deliverable = self.held.release(now, &from);
             // Run each released message through fencing again, since each advances the recorded version of the sender's
             // data directory.
-            passing.retain(|held| self.step(now, held).disposition == Disposition::Deliver);
+            deliverable.retain(|held| self.step(now, held).disposition == Disposition::Deliver);
             if !from.store.is_none() {
                 self.issuers.record_peer(TokenIssuer::new(from.node, from.incarnation));
             }
         }
         match decision.disposition {
-            Disposition::Deliver => passing.push(message),
+            Disposition::Deliver => deliverable.push(message),
             Disposition::Hold => self.held.push(now, message),
             Disposition::Drop => {}
-            Disposition::Exit(refusal) => {
+            Disposition::Exit(fence_reason) => {
                 // A full queue means that the node is already exiting.
                 let _ =
-                    self.context.fatal.try_send(fencing_errors::fenced_error(&self.context.config, refusal, &name()));
+                    self.context.fatal.try_send(fencing_errors::fenced_error(&self.context.config, fence_reason, &name()));
             }
         }
-        passing
+        deliverable
     }
 
     fn step(&self, now: Instant, message: &InboundMessage) -> FencingDecision {
         let own = self.context.identity.get();
-        let standing = caller_status(&self.context.address_book(), &own, &message.sender.identity);
-        self.context.fencing().step(now, &caller(&message.sender), &standing, &message.body)
+        let status = caller_status(&self.context.address_book(), &own, &message.sender.identity);
+        self.context.fencing().step(now, &caller(&message.sender), &status, &message.body)
     }
 }
 
@@ -124,24 +124,24 @@ fn caller(sender: &EnvelopeSender) -> Caller {
     Caller { node, store, incarnation, durable_batches: sender.durable_batch }
 }
 
-fn caller_status(book: &AddressBook, own: &Identity, from: &Identity) -> CallerStatus {
-    let has_address = book.stores.get(&from.store).is_some_and(|store| store.node == from.node);
-    let is_member = book.members.iter().any(|member| member.node == from.node);
+fn caller_status(address_book: &AddressBook, own: &Identity, from: &Identity) -> CallerStatus {
+    let has_address = address_book.stores.get(&from.store).is_some_and(|store| store.node == from.node);
+    let is_member = address_book.members.iter().any(|member| member.node == from.node);
     // A data directory that was copied before it registered knows no peers and has no keys to lose, so it treats every
     // sender as known.
-    let is_named = is_member || has_address && !book.unconfirmed.contains(&from.store) || own.store.is_none();
+    let is_listed = is_member || has_address && !address_book.unconfirmed.contains(&from.store) || own.store.is_none();
     // A sender without a cluster id could belong to any cluster.
-    let is_known = is_named && !from.cluster.is_none();
-    CallerStatus { is_gone: is_gone(book, from), is_known }
+    let is_known = is_listed && !from.cluster.is_none();
+    CallerStatus { is_gone: is_gone(address_book, from), is_known }
 }
 
-fn is_gone(book: &AddressBook, from: &Identity) -> bool {
+fn is_gone(address_book: &AddressBook, from: &Identity) -> bool {
     planted!(ListenToGivenUp, return false);
-    match book.stores.get(&from.store) {
+    match address_book.stores.get(&from.store) {
         Some(store) => store.node == from.node && store.state.is_gone(),
         // Look the sender up by its node token, because a data directory that was copied before it registered has no
         // store id.
-        None => book.is_gone(from.node),
+        None => address_book.is_gone(from.node),
     }
 }
 
@@ -226,19 +226,19 @@ mod tests {
 
     #[test]
     fn self_introduced_store_does_not_count_as_known() {
-        let is_known = |book: &AddressBook, from| caller_status(book, &identity(1), &from).is_known;
+        let is_known = |address_book: &AddressBook, from| caller_status(address_book, &identity(1), &from).is_known;
         let store = StoreInfo { id: StoreId(2), node: NodeToken(2), ..StoreInfo::default() };
-        let mut book = AddressBook::default();
-        book.update_from_peer(vec![store.clone()]);
-        assert!(!is_known(&book, identity(2)));
-        assert!(!is_known(&book.persistent_part(), identity(2)), "nor after a restart");
+        let mut address_book = AddressBook::default();
+        address_book.update_from_peer(vec![store.clone()]);
+        assert!(!is_known(&address_book, identity(2)));
+        assert!(!is_known(&address_book.persistent_part(), identity(2)), "nor after a restart");
 
-        book.update_from_prophet(vec![store.clone()], Vec::new());
-        assert!(is_known(&book, identity(2)));
-        assert!(!is_known(&book, Identity { cluster: ClusterId::NONE, ..identity(2) }));
+        address_book.update_from_prophet(vec![store.clone()], Vec::new());
+        assert!(is_known(&address_book, identity(2)));
+        assert!(!is_known(&address_book, Identity { cluster: ClusterId::NONE, ..identity(2) }));
 
         // A copy of the cluster assigns the same store ids to different data directories.
-        book.update_from_peer(vec![StoreInfo { node: NodeToken(3), incarnation: Incarnation(9), ..store }]);
-        assert!(!is_known(&book, Identity { node: NodeToken(3), ..identity(2) }));
+        address_book.update_from_peer(vec![StoreInfo { node: NodeToken(3), incarnation: Incarnation(9), ..store }]);
+        assert!(!is_known(&address_book, Identity { node: NodeToken(3), ..identity(2) }));
     }
 }

@@ -40,8 +40,8 @@ impl Forwarder {
         call: CallId,
         Forward { address, timeout, request }: Forward,
     ) {
-        let place = self.permits.clone().try_acquire_owned().ok();
-        let Some((place, (channel, request))) = place.zip(self.relayed_request(from, &address, request)) else {
+        let permit = self.permits.clone().try_acquire_owned().ok();
+        let Some((permit, (channel, request))) = permit.zip(self.relayed_request(from, &address, request)) else {
             return self.context.network.reply(&via, Body::Response { call, response: Response::NotForwarded });
         };
         let context = self.context.clone();
@@ -53,7 +53,7 @@ impl Forwarder {
                 Err(CallError::Lost) => Response::NoResponse,
             };
             context.network.reply(&via, Body::Response { call, response });
-            drop(place);
+            drop(permit);
         });
     }
 

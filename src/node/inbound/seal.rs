@@ -34,9 +34,9 @@ impl Seal {
         if self.trusts_peers || !self.access.has_users() {
             return false;
         }
-        let book = lock(&self.address_book);
-        !book.members.is_empty()
-            && book.stores.values().all(|store| store.node == self.node || store.state.is_gone())
-            && book.members.iter().chain(&self.discovered.borrow().members).all(|member| member.node == self.node)
+        let address_book = lock(&self.address_book);
+        !address_book.members.is_empty()
+            && address_book.stores.values().all(|store| store.node == self.node || store.state.is_gone())
+            && address_book.members.iter().chain(&self.discovered.borrow().members).all(|member| member.node == self.node)
     }
 }

@@ -54,7 +54,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a node that has moved keeps its allow-list (the addresses that it may dial) after the list covers all known
 /// nodes. This gives Prophet's members time to persist the new addresses.
-const KEEP_COMPLETE_FOR: Duration = Duration::from_secs(60);
+const COMPLETE_ALLOW_LIST_RETENTION: Duration = Duration::from_secs(60);
 /// The time after which a node that has moved logs the stores that it may not dial yet. The warning repeats every
 /// [`WARNING_INTERVAL`].
 const WARN_AFTER: Duration = Duration::from_secs(30);
@@ -89,10 +89,10 @@ impl DataDirFingerprint {
 
     /// Persists the current fingerprint if it differs from the saved one.
     pub async fn save(&mut self, context: &Context) -> Result<(), EngineError> {
-        let Some(present) = self.current else { return Ok(()) };
+        let Some(current) = self.current else { return Ok(()) };
         if !self.is_unchanged() {
-            put_meta(&context.env, &context.engine, FINGERPRINT_ROW, encode(&present)).await?;
-            self.saved = Some(present);
+            put_meta(&context.env, &context.engine, FINGERPRINT_ROW, encode(&current)).await?;
+            self.saved = Some(current);
         }
         Ok(())
     }
@@ -110,7 +110,7 @@ pub(crate) struct PendingMove {
 /// before any task dials another node.
 pub(crate) async fn restrict_if_moved(
     context: &Context,
-    folder: &SharedDataDir,
+    data_dir: &SharedDataDir,
 ) -> Result<Option<PendingMove>, EngineError> {
     planted!(TalkToCopies, return Ok(None));
     let row: Option<SavedAllowList> =
@@ -121,7 +121,7 @@ pub(crate) async fn restrict_if_moved(
     // its original could not run alongside it.
     let has_moved = match old {
         Some(old) => old.iter().zip(own_addresses(&context.config)).all(|(old, new)| *old != new),
-        None => has_member_moved(context, folder).await?,
+        None => has_member_moved(context, data_dir).await?,
     };
     if !has_moved {
         set_allow_list(context, previous_allow_list);
@@ -133,10 +133,10 @@ pub(crate) async fn restrict_if_moved(
 
 /// Returns whether this node's addresses as a Prophet member have changed. This check is needed because a member
 /// persists the other members' addresses before its store has registered.
-async fn has_member_moved(context: &Context, folder: &SharedDataDir) -> Result<bool, EngineError> {
+async fn has_member_moved(context: &Context, data_dir: &SharedDataDir) -> Result<bool, EngineError> {
     let config = &context.config;
     let node = context.identity.get().node;
-    Ok(known_members(context, folder).await?.iter().any(|member| {
+    Ok(known_members(context, data_dir).await?.iter().any(|member| {
         member.node == node
             && member.peer_address != config.peer_address()
             && member.rpc_address != config.prophet.rpc_advertise_addr
@@ -175,13 +175,13 @@ fn is_member_allowed(allowed: &AllowList, member: &MemberInfo) -> bool {
 
 impl PendingMove {
     /// Decides which nodes this one may dial. Neither the store nor the Prophet member may start before this returns.
-    pub async fn decide(self, context: &Context, folder: &SharedDataDir) -> Result<(), NodeError> {
+    pub async fn decide(self, context: &Context, data_dir: &SharedDataDir) -> Result<(), NodeError> {
         let config = &context.config;
         let node = context.identity.get().node;
         let (own, others): (Vec<_>, Vec<_>) =
-            known_members(context, folder).await?.into_iter().partition(|member| member.node == node);
+            known_members(context, data_dir).await?.into_iter().partition(|member| member.node == node);
         let peers = configured_peers(config);
-        let is_alone = if others.iter().flat_map(member_addresses).any(|address| peers.contains(&address)) {
+        let has_moved_alone = if others.iter().flat_map(member_addresses).any(|address| peers.contains(&address)) {
             if let Some(own) = own.first()
                 && node_at(context, own).await == Some(node)
             {
@@ -200,7 +200,7 @@ impl PendingMove {
         } else {
             false
         };
-        if is_alone {
+        if has_moved_alone {
             set_allow_list(context, self.previous_allow_list);
         } else {
             log::info!(?peers, "this node has moved, or is a copy: it calls no node at an address from before");
@@ -211,28 +211,28 @@ impl PendingMove {
 
 /// Returns Prophet's members with the addresses that the data directory records. Prefers the local replica of Prophet,
 /// because the address book lags behind by a few seconds.
-async fn known_members(context: &Context, folder: &SharedDataDir) -> Result<Vec<MemberInfo>, EngineError> {
-    let folder = folder.lock().await;
-    if let (Membership::Member(_), Some(engine)) = (folder.record.membership, &folder.prophet) {
+async fn known_members(context: &Context, data_dir: &SharedDataDir) -> Result<Vec<MemberInfo>, EngineError> {
+    let data_dir = data_dir.lock().await;
+    if let (Membership::Member(_), Some(engine)) = (data_dir.record.membership, &data_dir.prophet) {
         let env = &context.env;
         let config = ProphetConfig::new(&context.config);
-        let prophet = Prophet::open(env.now(), folder.record.incarnation, config, env.rng(), &engine.view())?;
+        let prophet = Prophet::open(env.now(), data_dir.record.incarnation, config, env.rng(), &engine.view())?;
         let members = prophet.status().members;
         if !members.is_empty() {
             return Ok(members);
         }
     }
-    Ok(folder.address_book.members.clone())
+    Ok(data_dir.address_book.members.clone())
 }
 
 /// Returns the token of the node of this cluster that runs at the member's old client URL, if any. The query uses HTTP,
 /// because a connection between nodes would make that node remember this incarnation, although this node may be a copy.
 async fn node_at(context: &Context, member: &MemberInfo) -> Option<NodeToken> {
-    let standing = fetch_bootstrap_status(&context.env, &member.client_url, RESPONSE_TIMEOUT).await.ok()?;
+    let status = fetch_bootstrap_status(&context.env, &member.client_url, RESPONSE_TIMEOUT).await.ok()?;
     let own = context.identity.get();
     // The old address may be an alias of this very process.
-    let is_this_process = (standing.node, standing.incarnation) == (own.node.0, own.incarnation.0);
-    (standing.cluster_id == own.cluster.0 && !is_this_process).then_some(NodeToken(standing.node))
+    let is_this_process = (status.node, status.incarnation) == (own.node.0, own.incarnation.0);
+    (status.cluster_id == own.cluster.0 && !is_this_process).then_some(NodeToken(status.node))
 }
 
 fn original_running_error(config: &Config, original: &MemberInfo) -> NodeError {
@@ -318,7 +318,7 @@ pub(crate) fn inherit_allow_list(
 
 /// Persists the allow-list, if there is one.
 pub(crate) async fn save_allow_list(context: &Context) -> Result<(), EngineError> {
-    let _turn = context.saved_address_book.write_lock.lock().await;
+    let _guard = context.saved_address_book.write_lock.lock().await;
     let Some(allowed) = context.network.allowed().get() else { return Ok(()) };
     put_meta(
         &context.env,
@@ -359,7 +359,7 @@ pub(crate) async fn maintain_allow_list(
         if address_book.stores.is_empty() || !missing.is_empty() {
             complete_since = env.now();
         }
-        if env.now().since(complete_since) >= KEEP_COMPLETE_FOR {
+        if env.now().since(complete_since) >= COMPLETE_ALLOW_LIST_RETENTION {
             return Ok(remove_allow_list(&context).await?);
         }
         let stores: Vec<_> =
@@ -385,21 +385,21 @@ async fn discover_members(context: &Context, address_book: &AddressBook) {
     let known = address_book.members.iter().map(|member| &member.client_url);
     let mut urls: BTreeSet<_> = known.chain(&context.config.prophet.external_etcd).collect();
     urls.retain(|url| host_port(url).is_ok_and(|address| allowed.allows(&address)));
-    let answers = urls.into_iter().map(async |url| {
+    let fetches = urls.into_iter().map(async |url| {
         let Ok(found) = fetch_members(&context.env, url, RESPONSE_TIMEOUT).await else { return };
         let cluster = context.identity.get().cluster;
         if cluster.is_none() || found.cluster == cluster {
             allowed.add(found.members.iter().flat_map(member_addresses).filter(|address| address != NO_ADDRESS));
         }
     });
-    join_all(answers).await;
+    join_all(fetches).await;
 }
 
 /// Deletes the allow-list, and lifts the restriction on dialling.
 async fn remove_allow_list(context: &Context) -> Result<(), EngineError> {
     // Persist the address book first, because a start without an allow-list relies on it.
     context.save_address_book().await?;
-    let _turn = context.saved_address_book.write_lock.lock().await;
+    let _guard = context.saved_address_book.write_lock.lock().await;
     let mut batch = Batch::new(context.engine.view());
     batch.delete(Table::Meta, ALLOW_LIST_ROW.to_vec());
     let engine = context.engine.clone();

@@ -16,7 +16,7 @@ use super::peer_list::{self, RESPONSE_TIMEOUT_MIN};
 use crate::{
     NodeError,
     context::Context,
-    data::data_dir::end_forming,
+    data::data_dir::clear_forming_flag,
     router::{ClusterStatus, fetch_bootstrap_status},
 };
 
@@ -35,7 +35,7 @@ pub(crate) async fn wait_until_formed(context: Arc<Context>) -> Result<(), NodeE
         () = wait_until_replicated(&context) => {}
         () = wait_for_serving_peer(&context) => probe!(Bootstrap, "a new node hears from a peer that its cluster takes writes"),
     }
-    end_forming(&context.env, &context.engine).await?;
+    clear_forming_flag(&context.env, &context.engine).await?;
     context.status().accept_writes();
     log::info!("the cluster is replicated, and this node takes writes");
     Ok(())
@@ -45,18 +45,18 @@ async fn wait_until_replicated(context: &Context) {
     loop {
         if let Some(settings) = context.router.known_settings().filter(|_| !context.router.store().is_none()) {
             let status = context.router.status().await;
-            let Some(lack) = replication_shortfall(&status, context.config.peers.len(), settings.max_replicas) else {
+            let Some(shortfall) = replication_shortfall(&status, context.config.peers.len(), settings.max_replicas) else {
                 return;
             };
             planted!(WriteUnreplicated, return);
-            context.status().refuse_writes(&lack);
+            context.status().refuse_writes(&shortfall);
         }
         context.env.sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn wait_for_serving_peer(context: &Context) {
-    let mut rounds = peer_list::PeerPoller::new();
+    let mut poller = peer_list::PeerPoller::new();
     loop {
         context.env.sleep(POLL_INTERVAL).await;
         let cluster = context.router.cluster();
@@ -65,16 +65,16 @@ async fn wait_for_serving_peer(context: &Context) {
         }
         if context.config.waits_for_replicas {
             let members = context.router.status().await.members;
-            let asked = members
+            let fetches = members
                 .iter()
                 .map(|member| fetch_bootstrap_status(&context.env, &member.client_url, RESPONSE_TIMEOUT_MIN));
-            if join_all(asked).await.iter().flatten().any(|member| member.serves && member.cluster_id == cluster.0) {
+            if join_all(fetches).await.iter().flatten().any(|member| member.serves && member.cluster_id == cluster.0) {
                 return;
             }
             continue;
         }
-        let answers = rounds.poll(context).await;
-        if answers.iter().flatten().any(|peer| peer.takes_writes && peer.cluster_id == cluster.0) {
+        let responses = poller.poll(context).await;
+        if responses.iter().flatten().any(|peer| peer.takes_writes && peer.cluster_id == cluster.0) {
             return;
         }
     }

@@ -46,7 +46,7 @@ enum JoinOutcome {
     RetryLater(String),
     Refused {
         address: String,
-        why: String,
+        reason: String,
         /// Whether this data directory's member was permanently removed.
         is_removed: bool,
     },
@@ -54,40 +54,40 @@ enum JoinOutcome {
 
 impl ProphetTask {
     /// Joins a cluster or bootstraps a new one. A node with other `peers` decides by the rule in [`peer_list`].
-    pub(super) async fn join_or_found(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<(), NodeError> {
+    pub(super) async fn join_or_bootstrap(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<(), NodeError> {
         let Context { env, config, .. } = &*self.context;
         let began = env.now();
         let mut logged = String::new();
         let mut members = config.join_addresses();
-        let mut rounds = peer_list::PeerPoller::new();
+        let mut poller = peer_list::PeerPoller::new();
         // Once a member has contacted this node, the decision to join is final. Prophet removes a lost member before
         // its node can rejoin, and the contacts stop at that point.
-        let mut is_called = false;
+        let mut was_contacted = false;
         loop {
-            let verdict = if peer_list::has_other_peers(config) && !is_called {
-                let answers = rounds.poll(&self.context).await;
-                peer_list::decide(config.host.as_deref().unwrap_or_default(), &config.peers, &answers)
+            let decision = if peer_list::has_other_peers(config) && !was_contacted {
+                let responses = poller.poll(&self.context).await;
+                peer_list::decide(config.host.as_deref().unwrap_or_default(), &config.peers, &responses)
             } else if members.is_empty() {
-                BootstrapDecision::FoundCluster
+                BootstrapDecision::Bootstrap
             } else {
                 BootstrapDecision::Join
             };
             let waited = env.now().since(began);
-            let why = match verdict {
-                BootstrapDecision::Wait(why) => why,
-                BootstrapDecision::FoundCluster => match self.reason_not_to_found(waited)? {
-                    Some(why) => why,
-                    None => return self.found_cluster(engine).await,
+            let reason = match decision {
+                BootstrapDecision::Wait(reason) => reason,
+                BootstrapDecision::Bootstrap => match self.reason_not_to_bootstrap(waited)? {
+                    Some(reason) => reason,
+                    None => return self.bootstrap_cluster(engine).await,
                 },
                 BootstrapDecision::Join => match self.try_to_join(engine, &mut members).await? {
                     JoinOutcome::Joined => return Ok(()),
-                    JoinOutcome::RetryLater(why) => why,
-                    JoinOutcome::Refused { address, why, .. } => return Err(join_refused_error(&address, &why)),
+                    JoinOutcome::RetryLater(reason) => reason,
+                    JoinOutcome::Refused { address, reason, .. } => return Err(join_refused_error(&address, &reason)),
                 },
             };
-            self.report_wait(why, &mut logged);
+            self.report_wait(reason, &mut logged);
             if !members.is_empty() {
-                is_called |= self.listen_for_members(inbox, &mut members).await?;
+                was_contacted |= self.listen_for_members(inbox, &mut members).await?;
                 continue;
             }
             // This node knows no member to send a join request to, so it spends the rest of `founding-wait` waiting for
@@ -105,7 +105,7 @@ impl ProphetTask {
 
     /// Returns the reason not to bootstrap a new cluster yet, although this node knows of none to join. `waited` is how
     /// long it has been looking.
-    fn reason_not_to_found(&self, waited: Duration) -> Result<Option<String>, NodeError> {
+    fn reason_not_to_bootstrap(&self, waited: Duration) -> Result<Option<String>, NodeError> {
         let config = &self.context.config;
         let wait = config.prophet.founding_wait;
         let contact = *self.cluster_contact.borrow();
@@ -121,7 +121,7 @@ impl ProphetTask {
             // still return as a member of that cluster, so keep waiting. Otherwise fail, because the configuration must
             // name a member to join.
             if !peer_list::has_other_peers(config) && waited >= wait + wait.max(MEMBER_CONTACT_MARGIN) {
-                return Err(founding_refused_error(&store));
+                return Err(bootstrap_refused_error(&store));
             }
             Some(format!(
                 "it knows no member of a cluster, but a store of {} still calls this node, so none is founded. Bring the \
@@ -136,11 +136,11 @@ impl ProphetTask {
     }
 
     /// Reports to clients why this node is not a member yet, and logs the reason if it has changed.
-    fn report_wait(&self, why: String, logged: &mut String) {
-        if why != *logged {
-            log::info!(why, "not a member of Prophet yet");
-            self.context.status().set_why_not_joined(&why);
-            *logged = why;
+    fn report_wait(&self, reason: String, logged: &mut String) {
+        if reason != *logged {
+            log::info!(reason, "not a member of Prophet yet");
+            self.context.status().set_why_not_joined(&reason);
+            *logged = reason;
         }
     }
 
@@ -178,7 +178,7 @@ impl ProphetTask {
         None
     }
 
-    async fn found_cluster(&self, engine: &Engine) -> Result<(), NodeError> {
+    async fn bootstrap_cluster(&self, engine: &Engine) -> Result<(), NodeError> {
         // Keep the id within 53 bits, so that JSON readers which use doubles represent it exactly.
         let cluster = ClusterId(self.context.env.rng().id() >> 11);
         let founder = MemberInfo { id: ReplicaId(1), voter: true, ..own_member_info(&self.context) };
@@ -211,7 +211,7 @@ impl ProphetTask {
             match self.try_to_join(engine, &mut members).await? {
                 JoinOutcome::Joined => return Ok(true),
                 JoinOutcome::Refused { is_removed: true, .. } => return Ok(false),
-                JoinOutcome::RetryLater(why) | JoinOutcome::Refused { why, .. } => self.report_wait(why, &mut logged),
+                JoinOutcome::RetryLater(reason) | JoinOutcome::Refused { reason, .. } => self.report_wait(reason, &mut logged),
             }
             self.listen_for_members(inbox, &mut members).await?;
         }
@@ -220,7 +220,7 @@ impl ProphetTask {
     /// Sends a join request to each of `members` once, and adds any leader that they refer to.
     async fn try_to_join(&self, engine: &Engine, members: &mut Vec<String>) -> Result<JoinOutcome, NodeError> {
         let request = JoinRequest { member: own_member_info(&self.context), build: self.context.build };
-        let mut later = None;
+        let mut retry_reason = None;
         for address in members.clone() {
             match send_join_request(self.context.router.rpc(), &address, &request).await {
                 Some(JoinReply::Joined { cluster, id }) => {
@@ -231,15 +231,15 @@ impl ProphetTask {
                     log::info!(%cluster, %id, "joined Prophet");
                     return self.become_member(cluster, id).await.map(|()| JoinOutcome::Joined);
                 }
-                Some(JoinReply::Refused(why)) => return Ok(JoinOutcome::Refused { address, why, is_removed: false }),
-                Some(JoinReply::Removed(why)) => return Ok(JoinOutcome::Refused { address, why, is_removed: true }),
+                Some(JoinReply::Refused(reason)) => return Ok(JoinOutcome::Refused { address, reason, is_removed: false }),
+                Some(JoinReply::Removed(reason)) => return Ok(JoinOutcome::Refused { address, reason, is_removed: true }),
                 Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
-                Some(JoinReply::RetryLater(why)) => _ = later.get_or_insert(format!("{address} asks it to retry later: {why}")),
+                Some(JoinReply::RetryLater(reason)) => _ = retry_reason.get_or_insert(format!("{address} asks it to retry later: {reason}")),
                 Some(JoinReply::NotLeader(_)) | None => {}
             }
         }
         Ok(JoinOutcome::RetryLater(
-            later.unwrap_or_else(|| format!("it is trying to join, but no leader of Prophet answers at {members:?}")),
+            retry_reason.unwrap_or_else(|| format!("it is trying to join, but no leader of Prophet answers at {members:?}")),
         ))
     }
 
@@ -247,14 +247,14 @@ impl ProphetTask {
     /// any did.
     async fn listen_for_members(&self, inbox: &mut Inbox<Input>, members: &mut Vec<String>) -> Result<bool, NodeError> {
         let until = self.context.env.now() + self.context.env.rng().jitter(JOIN_RETRY_DELAY);
-        let mut is_called = false;
+        let mut was_contacted = false;
         while let Some(member) = self.wait_for_member_contact(inbox, until.since(self.context.env.now())).await? {
-            is_called = true;
+            was_contacted = true;
             if !members.contains(&member) {
                 members.push(member);
             }
         }
-        Ok(is_called)
+        Ok(was_contacted)
     }
 
     async fn commit(&self, engine: &Engine, batch: Batch) -> Result<(), EngineError> {
@@ -268,11 +268,11 @@ impl ProphetTask {
         // First persist the allow-list (the addresses that this node may dial), which it may have inherited while
         // joining. A member does not join again after a restart, so it could not inherit the list a second time.
         address_change::save_allow_list(&self.context).await?;
-        let mut folder = self.data_dir.lock().await;
-        check_cluster(folder.record.cluster, cluster)?;
-        folder.record.cluster = cluster;
-        folder.record.membership = Membership::Member(id);
-        folder.save(&self.context.env).await?;
+        let mut data_dir = self.data_dir.lock().await;
+        check_cluster(data_dir.record.cluster, cluster)?;
+        data_dir.record.cluster = cluster;
+        data_dir.record.membership = Membership::Member(id);
+        data_dir.save(&self.context.env).await?;
         self.context.identity.set_cluster(cluster);
         self.context.status().set_why_not_joined("it is a member of Prophet, and registers its store");
         Ok(())
@@ -293,11 +293,11 @@ pub(super) fn own_member_info(context: &Context) -> MemberInfo {
     }
 }
 
-fn join_refused_error(address: &str, why: &str) -> NodeError {
-    NodeError::Identity(format!("Prophet at {address} refuses this node: {why}"))
+fn join_refused_error(address: &str, reason: &str) -> NodeError {
+    NodeError::Identity(format!("Prophet at {address} refuses this node: {reason}"))
 }
 
-fn founding_refused_error(peer: &Identity) -> NodeError {
+fn bootstrap_refused_error(peer: &Identity) -> NodeError {
     NodeError::Identity(format!(
         "this data folder is empty and `join` is empty, but {} of the running {} knows this address: founding a second cluster \
          beside it is refused. Name a member of that cluster in `join`, or in `peers` if that is set; if a new cluster is \

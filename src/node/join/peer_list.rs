@@ -4,7 +4,7 @@
 //! Invariant: at most one of the nodes that share a list bootstraps a cluster. It is the first host in the list, and
 //! only after every other host has responded that it has the same list and no cluster. A missing response never counts,
 //! because an unreachable peer may hold all the data (test
-//! `only_the_first_peer_founds_and_only_after_all_have_answered`, check R).
+//! `only_first_peer_bootstraps_and_only_after_all_respond`, check R).
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub(super) type PeerPollResult = Result<BootstrapStatus, String>;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum BootstrapDecision {
     Join,
-    FoundCluster,
+    Bootstrap,
     /// The node must wait, for the given reason.
     Wait(String),
 }
@@ -81,17 +81,17 @@ impl PeerPoller {
     pub async fn poll(&mut self, context: &Context) -> Vec<PeerPollResult> {
         let began = context.env.now();
         let timeout = self.timeout;
-        let answers = context.config.prophet.external_etcd.iter().map(async |url| {
-            let answer = fetch_bootstrap_status(&context.env, url, timeout).await;
-            answer.map_err(|why| format!("{url} does not answer ({why})"))
+        let responses = context.config.prophet.external_etcd.iter().map(async |url| {
+            let response = fetch_bootstrap_status(&context.env, url, timeout).await;
+            response.map_err(|reason| format!("{url} does not answer ({reason})"))
         });
-        let answers = join_all(answers).await;
-        self.adapt_timeout(context.env.now().since(began), &answers);
-        answers
+        let responses = join_all(responses).await;
+        self.adapt_timeout(context.env.now().since(began), &responses);
+        responses
     }
 
-    fn adapt_timeout(&mut self, took: Duration, answers: &[PeerPollResult]) {
-        if answers.iter().flatten().any(has_cluster) {
+    fn adapt_timeout(&mut self, took: Duration, responses: &[PeerPollResult]) {
+        if responses.iter().flatten().any(has_cluster) {
             // Reset the timeout. One peer with a cluster is enough to join, and a dead peer must not delay that.
             self.timeout = RESPONSE_TIMEOUT_MIN;
         } else if took >= self.timeout {
@@ -105,36 +105,36 @@ fn has_cluster(peer: &BootstrapStatus) -> bool {
 }
 
 /// Decides whether the member `host` of `peers` joins a cluster, bootstraps a new one or waits, given the other peers'
-/// `answers`.
-pub(super) fn decide(host: &str, peers: &[String], answers: &[PeerPollResult]) -> BootstrapDecision {
-    if answers.iter().flatten().any(has_cluster) {
+/// `responses`.
+pub(super) fn decide(host: &str, peers: &[String], responses: &[PeerPollResult]) -> BootstrapDecision {
+    if responses.iter().flatten().any(has_cluster) {
         return BootstrapDecision::Join;
     }
-    let wait = |why: String| {
-        BootstrapDecision::Wait(format!("a cluster is founded once all peers say that they have none; {why}"))
+    let wait = |reason: String| {
+        BootstrapDecision::Wait(format!("a cluster is founded once all peers say that they have none; {reason}"))
     };
     planted!(
         FoundOnSilence,
-        return if peers[0] == host { BootstrapDecision::FoundCluster } else { BootstrapDecision::Join }
+        return if peers[0] == host { BootstrapDecision::Bootstrap } else { BootstrapDecision::Join }
     );
-    let silent: Vec<_> = answers.iter().filter_map(|answer| answer.clone().err()).collect();
+    let silent: Vec<_> = responses.iter().filter_map(|response| response.clone().err()).collect();
     if !silent.is_empty() {
         return wait(silent.join(", and "));
     }
-    let standings: Vec<_> = answers.iter().flatten().collect();
-    if let Some(peer) = standings.iter().find(|peer| peer.peers != peers) {
+    let statuses: Vec<_> = responses.iter().flatten().collect();
+    if let Some(peer) = statuses.iter().find(|peer| peer.peers != peers) {
         return wait(format!("{:?} has the peers {:?}, and this node has {peers:?}", peer.host, peer.peers));
     }
-    if let Some(peer) = standings.iter().find(|peer| peer.had_cluster) {
+    if let Some(peer) = statuses.iter().find(|peer| peer.had_cluster) {
         return wait(format!("{} has set the damaged files of one aside, see docs/disasters.md", peer.host));
     }
     // Check that every host has responded itself, because a stale DNS name may resolve to another peer or to this node.
-    let is_unheard = |peer: &&String| *peer != host && standings.iter().all(|standing| standing.host != **peer);
-    if let Some(peer) = peers.iter().find(is_unheard) {
+    let has_not_responded = |peer: &&String| *peer != host && statuses.iter().all(|status| status.host != **peer);
+    if let Some(peer) = peers.iter().find(has_not_responded) {
         return wait(format!("another node answers at the address of {peer}"));
     }
     if peers[0] == host {
-        BootstrapDecision::FoundCluster
+        BootstrapDecision::Bootstrap
     } else {
         BootstrapDecision::Wait(format!("{} is about to found the cluster", peers[0]))
     }
@@ -165,23 +165,23 @@ mod tests {
 
     #[test]
     fn the_timeout_grows_while_peers_miss_it_and_none_has_a_cluster() {
-        let mut rounds = PeerPoller::new();
+        let mut poller = PeerPoller::new();
         let silent = || Err("no answer in time".into());
-        rounds.adapt_timeout(Duration::from_millis(1), &[Err("connection refused".into())]);
-        assert_eq!(rounds.timeout, RESPONSE_TIMEOUT_MIN);
+        poller.adapt_timeout(Duration::from_millis(1), &[Err("connection refused".into())]);
+        assert_eq!(poller.timeout, RESPONSE_TIMEOUT_MIN);
         for seconds in [8, 16, 32, 32] {
-            rounds.adapt_timeout(rounds.timeout, &[silent()]);
-            assert_eq!(rounds.timeout.as_secs(), seconds);
+            poller.adapt_timeout(poller.timeout, &[silent()]);
+            assert_eq!(poller.timeout.as_secs(), seconds);
         }
-        rounds.adapt_timeout(rounds.timeout, &[silent(), Ok(BootstrapStatus { cluster_id: 7, ..empty("c") })]);
-        assert_eq!(rounds.timeout, RESPONSE_TIMEOUT_MIN);
+        poller.adapt_timeout(poller.timeout, &[silent(), Ok(BootstrapStatus { cluster_id: 7, ..empty("c") })]);
+        assert_eq!(poller.timeout, RESPONSE_TIMEOUT_MIN);
     }
 
     #[test]
-    fn only_the_first_peer_founds_and_only_after_all_have_answered() {
+    fn only_first_peer_bootstraps_and_only_after_all_respond() {
         let peers = peers();
         let of_first = |last: PeerPollResult| decide("a", &peers, &[Ok(empty("b")), last]);
-        assert_eq!(of_first(Ok(empty("c"))), BootstrapDecision::FoundCluster);
+        assert_eq!(of_first(Ok(empty("c"))), BootstrapDecision::Bootstrap);
         assert_eq!(of_first(Ok(BootstrapStatus { cluster_id: 7, ..empty("c") })), BootstrapDecision::Join);
         for (last, cause) in [
             (Err("c is silent".into()), "c is silent"),
@@ -189,7 +189,7 @@ mod tests {
             (Ok(BootstrapStatus { had_cluster: true, ..empty("c") }), "damaged files"),
             (Ok(empty("b")), "the address of c"),
         ] {
-            assert_matches!(of_first(last), BootstrapDecision::Wait(why) if why.contains(cause), "{cause}");
+            assert_matches!(of_first(last), BootstrapDecision::Wait(reason) if reason.contains(cause), "{cause}");
         }
         assert_matches!(decide("b", &peers, &[Ok(empty("a")), Ok(empty("c"))]), BootstrapDecision::Wait(_));
     }

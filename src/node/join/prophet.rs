@@ -85,11 +85,11 @@ impl ProphetTask {
     pub async fn run(self, mut inbox: Inbox<Input>) -> Result<(), NodeError> {
         self.may_start.raised().await;
         let (membership, engine) = {
-            let folder = self.data_dir.lock().await;
-            (folder.record.membership, folder.prophet.clone().expect("a Prophet node has Prophet's engine"))
+            let data_dir = self.data_dir.lock().await;
+            (data_dir.record.membership, data_dir.prophet.clone().expect("a Prophet node has Prophet's engine"))
         };
         if membership == Membership::None {
-            self.join_or_found(&engine, &mut inbox).await?;
+            self.join_or_bootstrap(&engine, &mut inbox).await?;
         }
         if let Membership::Removed(id) = membership {
             log::info!(%id, "this node was removed from Prophet: it is a store only");
@@ -115,15 +115,15 @@ impl ProphetTask {
             let prophet = self.open(&engine)?;
             let prophet =
                 drive(self.context.env.clone(), engine.clone(), prophet, &mut inbox, setup.clone(), deliver).await?;
-            let Some(ended) = prophet.exit_reason() else { return Ok(()) };
+            let Some(exit) = prophet.exit_reason() else { return Ok(()) };
             self.context.metrics.set_cluster_health(None);
             self.publish_other_members(&prophet);
             // Persist nothing until the node has rejoined. After a crash, the old replica is told again that it was
             // replaced.
-            let is_member = ended == MemberExit::Replaced && self.rejoin(&engine, &mut inbox).await?;
+            let is_member = exit == MemberExit::Replaced && self.rejoin(&engine, &mut inbox).await?;
             if !is_member {
                 self.refuse_queued(inbox);
-                return self.leave(prophet.replica(), ended).await;
+                return self.leave(prophet.replica(), exit).await;
             }
         }
     }
@@ -147,21 +147,21 @@ impl ProphetTask {
     }
 
     /// Records that the member no longer participates, so that the next start does not bring it back.
-    async fn leave(&self, id: ReplicaId, ended: MemberExit) -> Result<(), NodeError> {
-        let mut folder = self.data_dir.lock().await;
-        match ended {
+    async fn leave(&self, id: ReplicaId, exit: MemberExit) -> Result<(), NodeError> {
+        let mut data_dir = self.data_dir.lock().await;
+        match exit {
             MemberExit::Removed | MemberExit::Replaced => {
-                folder.record.membership = Membership::Removed(id);
-                folder.save(&self.context.env).await?;
+                data_dir.record.membership = Membership::Removed(id);
+                data_dir.save(&self.context.env).await?;
                 log::warn!("this node was removed from Prophet and is no longer a member; its store goes on");
                 Ok(())
             }
             MemberExit::Forked(fork) => Err(fencing_errors::forked_log_error(&self.context.config, fork)),
             MemberExit::OldCluster => Err(UnsupportedVersion.into()),
             MemberExit::SecondCluster(first) => {
-                folder.record.membership = Membership::SecondCluster(first);
-                folder.save(&self.context.env).await?;
-                Err(second_cluster_error(&self.context.config, first, folder.record.incarnation))
+                data_dir.record.membership = Membership::SecondCluster(first);
+                data_dir.save(&self.context.env).await?;
+                Err(second_cluster_error(&self.context.config, first, data_dir.record.incarnation))
             }
         }
     }

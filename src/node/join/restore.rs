@@ -1,4 +1,5 @@
-//! Startup with `restored = NAME`: the node polls the other nodes until the [restore](matrixkv_core::restore) is decided.
+//! Startup with `restored = NAME`: the node polls the other nodes until the [restore](matrixkv_core::restore) is
+//! decided.
 
 use std::time::Duration;
 
@@ -40,17 +41,17 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// Returns the member list to serve at the client URL during the wait, so that stores at new addresses can find this
 /// node.
-pub(crate) fn begin(context: &Context, folder: &DataDir, store: StoreInfo) -> Result<DiscoveredMembers, EngineError> {
+pub(crate) fn begin(context: &Context, data_dir: &DataDir, store: StoreInfo) -> Result<DiscoveredMembers, EngineError> {
     let Context { env, config, engine, .. } = context;
-    context.status().restore().record = folder.restores.clone();
-    let Some(name) = pending_restore_name(config, &folder.restores) else {
+    context.status().restore().record = data_dir.restores.clone();
+    let Some(name) = pending_restore_name(config, &data_dir.restores) else {
         if let Some(name) = config.restored.as_ref().filter(|_| !store.id.is_none()) {
             log::warn!(
                 name,
                 "`restored` is ignored, since this name is used. Remove the key; another restore needs a new name"
             );
         }
-        if let Some(plan) = &folder.restores.plan {
+        if let Some(plan) = &data_dir.restores.plan {
             // Ignore unreadable rows here, because the store handles them when it opens.
             let replicas = stored_replicas(&engine.view()).unwrap_or_default();
             let mut peers = replicas.iter().flat_map(|replica| &replica.shard.peers);
@@ -58,24 +59,24 @@ pub(crate) fn begin(context: &Context, folder: &DataDir, store: StoreInfo) -> Re
         }
         return Ok(DiscoveredMembers::default());
     };
-    let book = &folder.address_book;
-    let stores = book.stores.values().cloned().collect();
+    let address_book = &data_dir.address_book;
+    let stores = address_book.stores.values().cloned().collect();
     let mut report = RestoreReport {
         store,
         replicas: stored_replicas(&engine.view())?.into_iter().map(|replica| replica.shard).collect(),
         knowledge: ClusterKnowledge {
             stores,
-            version: book.version,
-            policy: folder.policy.clone(),
+            version: address_book.version,
+            policy: data_dir.policy.clone(),
             ..ClusterKnowledge::default()
         },
-        last_id: book.last_restore_first_id().unwrap_or(0),
+        last_id: address_book.last_restore_first_id().unwrap_or(0),
         ..RestoreReport::default()
     };
-    if let (Membership::Member(_), Some(engine)) = (folder.record.membership, &folder.prophet) {
+    if let (Membership::Member(_), Some(engine)) = (data_dir.record.membership, &data_dir.prophet) {
         Prophet::open_idle(
             env.now(),
-            folder.record.incarnation,
+            data_dir.record.incarnation,
             ProphetConfig::new(config),
             env.rng(),
             &engine.view(),
@@ -83,16 +84,16 @@ pub(crate) fn begin(context: &Context, folder: &DataDir, store: StoreInfo) -> Re
         .report_for_restore(own_member_info(context), &mut report);
     }
     let members = report.member.iter().map(|(member, _)| member.clone()).collect();
-    let runs = folder.record.versions.iter().map(|version| version.incarnation).collect();
+    let runs = data_dir.record.versions.iter().map(|version| version.incarnation).collect();
     context.status().restore().wait = Some(RestoreWait::new(name.clone(), report, runs));
-    Ok(DiscoveredMembers { cluster: folder.record.cluster, leader: ReplicaId::NONE, members })
+    Ok(DiscoveredMembers { cluster: data_dir.record.cluster, leader: ReplicaId::NONE, members })
 }
 
 /// Resolves when no restore is pending. Neither the store nor the Prophet member may start before then.
 pub(crate) async fn wait(context: &Context) -> Result<(), NodeError> {
     let mut logged = String::new();
-    while let Some(answers) = poll_peers(context).await {
-        let outcome = context.status().restore().wait.as_mut().and_then(|wait| wait.step(answers));
+    while let Some(responses) = poll_peers(context).await {
+        let outcome = context.status().restore().wait.as_mut().and_then(|wait| wait.step(responses));
         match outcome {
             Some(WaitOutcome::Participate(plan)) => apply_plan(context, *plan).await?,
             Some(WaitOutcome::Missed) => {
@@ -105,9 +106,9 @@ pub(crate) async fn wait(context: &Context) -> Result<(), NodeError> {
                 context.status().restore().wait = None;
             }
             None => {
-                if let Some(why) = context.status().why_waiting_for_restore().filter(|why| *why != logged) {
-                    log::warn!("{why}");
-                    logged = why;
+                if let Some(reason) = context.status().why_waiting_for_restore().filter(|reason| *reason != logged) {
+                    log::warn!("{reason}");
+                    logged = reason;
                 }
                 context.env.sleep(POLL_INTERVAL).await;
             }
@@ -118,7 +119,7 @@ pub(crate) async fn wait(context: &Context) -> Result<(), NodeError> {
 
 /// Polls the other nodes once, and returns their responses. Returns `None` if no restore is pending.
 async fn poll_peers(context: &Context) -> Option<Vec<RestoreQueryReply>> {
-    let (question, stores, is_complete) = {
+    let (query, stores, is_complete) = {
         let restore = context.status().restore();
         let wait = restore.wait.as_ref()?;
         context.network.allowed().add(wait.contacted_stores().flat_map(store_addresses));
@@ -130,9 +131,9 @@ async fn poll_peers(context: &Context) -> Option<Vec<RestoreQueryReply>> {
     }
     let rpc = context.router.rpc();
     let calls = targets.iter().map(async |(channel, address)| {
-        let request = Request::Restore(Box::new(question.clone()));
+        let request = Request::Restore(Box::new(query.clone()));
         match rpc.call(*channel, address, request, rpc.extend_timeout(RESPONSE_TIMEOUT)).await {
-            Ok(Response::Restore(answer)) => Some(answer),
+            Ok(Response::Restore(reply)) => Some(reply),
             _ => None,
         }
     });
@@ -159,7 +160,7 @@ async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineEr
     context.network.allowed().add(in_use.chain(address_change::member_addresses(&plan.survivor)));
     address_change::save_allow_list(context).await?;
 
-    let book = AddressBook {
+    let address_book = AddressBook {
         stores: stores.iter().map(|store| (store.id, store.clone())).collect(),
         members: vec![plan.survivor.clone()],
         settings: context.address_book().settings.clone(),
@@ -172,14 +173,14 @@ async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineEr
     // Write the restore plan and the cleared fencing state (which detects stale data directories) in one batch. A data
     // directory that lost its fencing state without getting the plan would let its replicas from before the restore
     // vote.
-    let forget = || {
+    let reset_state = || {
         context.fencing().reset();
-        *context.address_book() = book.clone();
-        (book, context.identity.get())
+        *context.address_book() = address_book.clone();
+        (address_book, context.identity.get())
     };
     context
         .saved_address_book
-        .write(&context.env, &context.engine, vec![(RESTORE_KEY, encode(&record))], forget)
+        .write(&context.env, &context.engine, vec![(RESTORE_KEY, encode(&record))], reset_state)
         .await?;
 
     log::warn!(name = plan.name, "the restore is decided: each shard continues from its latest log");

@@ -28,30 +28,30 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(4);
 /// Polls the peers for setup mistakes until the node stops, because a peer may start later or with another data
 /// directory.
 pub(crate) async fn watch_peers(context: Arc<Context>, prophet: ProphetMailbox, may_start: Signal) {
-    let mut rounds = peer_list::PeerPoller::new();
-    let mut heard = PeerObservations::default();
+    let mut poller = peer_list::PeerPoller::new();
+    let mut observations = PeerObservations::default();
     may_start.raised().await;
     loop {
         let unlisted = unlisted_member_warning(&context.config).filter(|_| prophet.is_open());
         set_warning(&context, "member", unlisted.as_deref());
         // Do not query the peers while this node restricts the addresses that it dials. It may be a copy, and a copy of
         // a cluster may contact only the nodes that were copied with it.
-        let answers = if context.network.allowed().is_set() { Vec::new() } else { rounds.poll(&context).await };
-        let is_complete = answers.iter().all(Result::is_ok);
+        let responses = if context.network.allowed().is_set() { Vec::new() } else { poller.poll(&context).await };
+        let is_complete = responses.iter().all(Result::is_ok);
         let own = peer_list::own_bootstrap_status(&context, false);
-        let answers: Vec<_> = answers.into_iter().flatten().collect();
-        let is_forming = heard.was_founded && !answers.iter().chain([&own]).any(|peer| peer.takes_writes);
-        let may_be_stuck = is_forming && is_complete && !answers.is_empty();
-        let folders = if may_be_stuck { registered_data_dirs(&context).await } else { Vec::new() };
-        heard.record_poll(&own, answers, &folders);
-        let others = heard.other_clusters(&own);
+        let responses: Vec<_> = responses.into_iter().flatten().collect();
+        let is_forming = observations.saw_cluster && !responses.iter().chain([&own]).any(|peer| peer.takes_writes);
+        let may_be_stuck = is_forming && is_complete && !responses.is_empty();
+        let data_dirs = if may_be_stuck { registered_data_dirs(&context).await } else { Vec::new() };
+        observations.record_poll(&own, responses, &data_dirs);
+        let others = observations.other_clusters(&own);
         if let Some(others) = others.as_ref().filter(|_| others != context.status().other_clusters()) {
             log::error!("{}; {MULTIPLE_CLUSTERS_HELP}", others.description);
         }
-        let is_calm = is_complete && others.is_none() && unlisted.is_none() && own.takes_writes;
+        let is_healthy = is_complete && others.is_none() && unlisted.is_none() && own.takes_writes;
         context.status().set_other_clusters(others);
-        set_warning(&context, "founder", heard.stuck_founding_warning(&own).as_deref());
-        context.env.sleep(if is_calm { HEALTHY_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        set_warning(&context, "founder", observations.stuck_bootstrap_warning(&own).as_deref());
+        context.env.sleep(if is_healthy { HEALTHY_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }
 }
 
@@ -64,29 +64,29 @@ async fn registered_data_dirs(context: &Context) -> Vec<(String, NodeToken)> {
     let urls = config.external_etcd.iter().chain(own_url);
     let lists = join_all(urls.map(|url| fetch_members(&context.env, url, MEMBERS_TIMEOUT))).await;
     let members = lists.into_iter().flatten().flat_map(|list| list.members);
-    let mut folders = Vec::from_iter(members.map(|member| (member.peer_address, member.node)));
-    let book = context.address_book();
-    let stores = book.stores.values().filter(|store| !store.state.is_gone());
-    folders.extend(stores.map(|store| (store.raft_address.clone(), store.node)));
-    folders
+    let mut data_dirs = Vec::from_iter(members.map(|member| (member.peer_address, member.node)));
+    let address_book = context.address_book();
+    let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+    data_dirs.extend(stores.map(|store| (store.raft_address.clone(), store.node)));
+    data_dirs
 }
 
 /// Returns whether the cluster has registered a different data directory for the host of `peer` than the one that
 /// responded.
-fn has_other_data_dir(peer: &BootstrapStatus, folders: &[(String, NodeToken)]) -> bool {
+fn has_other_data_dir(peer: &BootstrapStatus, data_dirs: &[(String, NodeToken)]) -> bool {
     let is_at_peer = |address: &str| {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         host.trim_matches(['[', ']']) == peer.host.trim_matches(['[', ']'])
     };
-    folders.iter().any(|(address, folder)| is_at_peer(address) && folder.0 != peer.node)
+    data_dirs.iter().any(|(address, token)| is_at_peer(address) && token.0 != peer.node)
 }
 
 /// Sets or clears the configuration warning for `topic` in the node's status, and logs a new warning.
-pub(crate) fn set_warning(context: &Context, topic: &'static str, doubt: Option<&str>) {
-    if context.status().set_startup_warning(topic, doubt)
-        && let Some(doubt) = doubt
+pub(crate) fn set_warning(context: &Context, topic: &'static str, warning: Option<&str>) {
+    if context.status().set_startup_warning(topic, warning)
+        && let Some(warning) = warning
     {
-        log::warn!("{doubt}");
+        log::warn!("{warning}");
     }
 }
 
@@ -96,40 +96,40 @@ struct PeerObservations {
     /// The last response of each peer, by host. A peer of another cluster still counts as such while it is unreachable.
     last_responses: BTreeMap<String, BootstrapStatus>,
     /// Whether any node reported a cluster in the previous poll.
-    was_founded: bool,
+    saw_cluster: bool,
     /// The host of a peer that lost its data directory before any peer accepted writes.
     lost_host: Option<String>,
 }
 
 impl PeerObservations {
-    /// Records the `answers` of one poll. `own` is this node's own status after the poll, and `folders` are the
+    /// Records the `responses` of one poll. `own` is this node's own status after the poll, and `data_dirs` are the
     /// registered data directories.
     fn record_poll(
         &mut self,
         own: &BootstrapStatus,
-        mut answers: Vec<BootstrapStatus>,
-        folders: &[(String, NodeToken)],
+        mut responses: Vec<BootstrapStatus>,
+        data_dirs: &[(String, NodeToken)],
     ) {
         // Ignore unexpected hosts, because a stale DNS name may resolve to any node.
-        answers.retain(|peer| own.peers.contains(&peer.host) && peer.host != own.host);
-        let all: Vec<_> = answers.iter().chain([own]).collect();
+        responses.retain(|peer| own.peers.contains(&peer.host) && peer.host != own.host);
+        let all: Vec<_> = responses.iter().chain([own]).collect();
         let has_all = own.peers.iter().all(|host| all.iter().any(|peer| peer.host == *host && peer.peers == own.peers));
         // The first host in `peers` bootstraps the cluster. It may have reported no cluster just before it did so, so
         // it counts as having lost its data directory only if an earlier poll already saw a cluster.
-        let is_empty = answers.iter().any(|peer| peer.host == own.peers[0] && peer.cluster_id == 0)
+        let is_empty = responses.iter().any(|peer| peer.host == own.peers[0] && peer.cluster_id == 0)
             || own.host == own.peers[0] && own.cluster_id == 0;
         if all.iter().any(|peer| peer.takes_writes || peer.had_cluster) {
             self.lost_host = None;
-        } else if has_all && is_empty && self.was_founded {
+        } else if has_all && is_empty && self.saw_cluster {
             self.lost_host = Some(own.peers[0].clone());
         } else if has_all && self.lost_host.is_none() {
             // Check whether a peer runs with a different data directory than the one that the cluster has registered
             // for it. The peer's own status cannot show that: without a cluster it may simply not have joined yet, and
             // it may have joined and lost its data directory between two polls.
-            self.lost_host = all.iter().find(|peer| has_other_data_dir(peer, folders)).map(|peer| peer.host.clone());
+            self.lost_host = all.iter().find(|peer| has_other_data_dir(peer, data_dirs)).map(|peer| peer.host.clone());
         }
-        self.was_founded = all.iter().any(|peer| peer.cluster_id != 0);
-        self.last_responses.extend(answers.into_iter().map(|peer| (peer.host.clone(), peer)));
+        self.saw_cluster = all.iter().any(|peer| peer.cluster_id != 0);
+        self.last_responses.extend(responses.into_iter().map(|peer| (peer.host.clone(), peer)));
     }
 
     fn other_clusters(&self, own: &BootstrapStatus) -> Option<OtherClusters> {
@@ -145,7 +145,7 @@ impl PeerObservations {
         })
     }
 
-    fn stuck_founding_warning(&self, own: &BootstrapStatus) -> Option<String> {
+    fn stuck_bootstrap_warning(&self, own: &BootstrapStatus) -> Option<String> {
         let host = self.lost_host.as_ref()?;
         let entered = if *host == own.peers[0] { "founded" } else { "joined" };
         Some(format!(
@@ -159,7 +159,7 @@ impl PeerObservations {
 mod tests {
     use super::*;
 
-    fn standing(host: &str, cluster_id: u64) -> BootstrapStatus {
+    fn status_of(host: &str, cluster_id: u64) -> BootstrapStatus {
         let peers = ["a", "b", "c"].map(String::from).to_vec();
         BootstrapStatus {
             host: host.into(),
@@ -175,45 +175,45 @@ mod tests {
 
     #[test]
     fn not_ready_only_if_most_peers_are_in_other_clusters() {
-        let mut heard = PeerObservations::default();
-        let own = standing("a", 1);
-        let mut are_most = |answers| {
-            heard.record_poll(&own, answers, &[]);
-            heard.other_clusters(&own).map(|others| others.are_majority)
+        let mut observations = PeerObservations::default();
+        let own = status_of("a", 1);
+        let mut are_most = |responses| {
+            observations.record_poll(&own, responses, &[]);
+            observations.other_clusters(&own).map(|others| others.are_majority)
         };
-        assert_eq!(are_most(vec![standing("b", 0), standing("stranger", 9)]), None);
-        assert_eq!(are_most(vec![standing("b", 1), standing("c", 3)]), Some(false));
-        assert_eq!(are_most(vec![standing("b", 2)]), Some(true), "a silent peer keeps its cluster");
-        assert_eq!(are_most(vec![standing("b", 0), standing("c", 1)]), None);
+        assert_eq!(are_most(vec![status_of("b", 0), status_of("stranger", 9)]), None);
+        assert_eq!(are_most(vec![status_of("b", 1), status_of("c", 3)]), Some(false));
+        assert_eq!(are_most(vec![status_of("b", 2)]), Some(true), "a silent peer keeps its cluster");
+        assert_eq!(are_most(vec![status_of("b", 0), status_of("c", 1)]), None);
     }
 
     #[test]
     fn peer_is_lost_only_if_another_data_dir_is_registered() {
-        let mut heard = PeerObservations::default();
-        let own = standing("a", 1);
-        let mut is_lost = |answers| {
-            heard.record_poll(&own, answers, &[("b:8081".into(), NodeToken(7))]);
-            heard.stuck_founding_warning(&own).is_some()
+        let mut observations = PeerObservations::default();
+        let own = status_of("a", 1);
+        let mut is_lost = |responses| {
+            observations.record_poll(&own, responses, &[("b:8081".into(), NodeToken(7))]);
+            observations.stuck_bootstrap_warning(&own).is_some()
         };
-        let with_folder = |node| BootstrapStatus { node, ..standing("b", 0) };
-        assert!(!is_lost(vec![with_folder(7), standing("c", 0)]), "it is joining");
-        assert!(!is_lost(vec![with_folder(8)]), "the silent peer may take writes");
-        assert!(is_lost(vec![with_folder(8), standing("c", 0)]));
-        assert!(!is_lost(vec![with_folder(8), BootstrapStatus { takes_writes: true, ..standing("c", 1) }]));
+        let with_data_dir = |node| BootstrapStatus { node, ..status_of("b", 0) };
+        assert!(!is_lost(vec![with_data_dir(7), status_of("c", 0)]), "it is joining");
+        assert!(!is_lost(vec![with_data_dir(8)]), "the silent peer may take writes");
+        assert!(is_lost(vec![with_data_dir(8), status_of("c", 0)]));
+        assert!(!is_lost(vec![with_data_dir(8), BootstrapStatus { takes_writes: true, ..status_of("c", 1) }]));
     }
 
     #[test]
-    fn a_founder_is_lost_only_if_no_peer_takes_writes() {
-        let mut heard = PeerObservations::default();
-        let own = standing("b", 1);
-        let mut is_lost = |answers| {
-            heard.record_poll(&own, answers, &[]);
-            heard.stuck_founding_warning(&own).is_some()
+    fn lost_bootstrap_node_is_reported_only_if_no_peer_accepts_writes() {
+        let mut observations = PeerObservations::default();
+        let own = status_of("b", 1);
+        let mut is_lost = |responses| {
+            observations.record_poll(&own, responses, &[]);
+            observations.stuck_bootstrap_warning(&own).is_some()
         };
-        assert!(!is_lost(vec![standing("a", 0), standing("c", 0)]), "it may have founded after its answer");
-        assert!(!is_lost(vec![standing("a", 0)]), "the silent peer may take writes");
-        assert!(is_lost(vec![standing("a", 0), standing("c", 0)]));
-        assert!(is_lost(vec![standing("a", 1), standing("c", 1)]), "the first shard may be lost with it");
-        assert!(!is_lost(vec![standing("a", 0), BootstrapStatus { takes_writes: true, ..standing("c", 1) }]));
+        assert!(!is_lost(vec![status_of("a", 0), status_of("c", 0)]), "it may have founded after its answer");
+        assert!(!is_lost(vec![status_of("a", 0)]), "the silent peer may take writes");
+        assert!(is_lost(vec![status_of("a", 0), status_of("c", 0)]));
+        assert!(is_lost(vec![status_of("a", 1), status_of("c", 1)]), "the first shard may be lost with it");
+        assert!(!is_lost(vec![status_of("a", 0), BootstrapStatus { takes_writes: true, ..status_of("c", 1) }]));
     }
 }

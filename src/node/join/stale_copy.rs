@@ -39,15 +39,15 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn skip_disowned_incarnations(
     env: &Platform,
     config: &Config,
-    folder: &mut DataDir,
+    data_dir: &mut DataDir,
 ) -> Result<(), EngineError> {
-    let record = &mut folder.record;
+    let record = &mut data_dir.record;
     if !is_disowned(config, record.incarnation) {
         return Ok(());
     }
     record.incarnation = Incarnation(config.disown_incarnation).next(env.rng().id());
     record.versions.last_mut().expect("opening the data directory appends a version").incarnation = record.incarnation;
-    folder.save(env).await
+    data_dir.save(env).await
 }
 
 /// Persists the fencing reason if the node is exiting because its data directory is a stale copy or its store was
@@ -78,39 +78,39 @@ pub(crate) async fn save_last_versions(context: &Context) {
 /// been tried, unless one of them says so. Stores that are discovered later are queried too, so that they also check
 /// and record this directory's version.
 pub(crate) async fn check_with_peers(context: Arc<Context>, peers: DialledPeers, may_start: SignalSender) {
-    let (answer, mut answers) = mpsc::channel(COMPLETION_QUEUE_LEN);
-    let mut asked = BTreeSet::from([context.config.addr_advertise_client.clone()]);
-    let mut unanswered = None;
+    let (completion_sender, mut completions) = mpsc::channel(COMPLETION_QUEUE_LEN);
+    let mut queried = BTreeSet::from([context.config.addr_advertise_client.clone()]);
+    let mut pending_count = None;
     loop {
-        let new = unqueried_stores(&context, &mut asked);
-        let is_start = unanswered.is_none();
-        unanswered.get_or_insert(new.len());
+        let new = unqueried_stores(&context, &mut queried);
+        let is_start = pending_count.is_none();
+        pending_count.get_or_insert(new.len());
         for address in new {
             let task = check_with_peer(
                 context.clone(),
                 peers.clone(),
                 address,
                 may_start.signal(),
-                is_start.then(|| answer.clone()),
+                is_start.then(|| completion_sender.clone()),
             );
             context.env.spawn("ask for the last version", task);
         }
-        if unanswered == Some(0) && context.fencing().fence_reason().is_none() {
+        if pending_count == Some(0) && context.fencing().fence_reason().is_none() {
             may_start.raise();
         }
-        if within(&context.env, POLL_INTERVAL, answers.recv()).await.is_some() {
-            unanswered = unanswered.map(|left| left - 1);
+        if within(&context.env, POLL_INTERVAL, completions.recv()).await.is_some() {
+            pending_count = pending_count.map(|count| count - 1);
         }
     }
 }
 
-/// Returns the client addresses of the stores that have not been queried yet, and adds them to `asked`.
-fn unqueried_stores(context: &Context, asked: &mut BTreeSet<String>) -> Vec<String> {
+/// Returns the client addresses of the stores that have not been queried yet, and adds them to `queried`.
+fn unqueried_stores(context: &Context, queried: &mut BTreeSet<String>) -> Vec<String> {
     let address_book = context.address_book();
     let own = &context.config.addr_advertise_client;
-    asked.retain(|address| address == own || address_book.nodes_at(Channel::Client, address).next().is_some());
+    queried.retain(|address| address == own || address_book.nodes_at(Channel::Client, address).next().is_some());
     let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
-    stores.map(|store| &store.client_address).filter(|address| asked.insert((*address).clone())).cloned().collect()
+    stores.map(|store| &store.client_address).filter(|address| queried.insert((*address).clone())).cloned().collect()
 }
 
 /// Queries the node at `address` until it has checked and recorded this data directory's version (its incarnation and
@@ -130,20 +130,20 @@ async fn check_with_peer(
     loop {
         // The response carries the last version of this data directory that the peer has seen. If the directory has not
         // reached that version, it is a stale copy, and the fencing check withholds the response.
-        let answer = rpc.call(Channel::Client, &address, Request::GetDataDirVersion, timeout).await;
+        let response = rpc.call(Channel::Client, &address, Request::GetDataDirVersion, timeout).await;
         if let Some(first_try) = first_try.take() {
             // The receiver is gone if the node has exited.
             let _ = first_try.send(()).await;
         }
-        if let Ok(Response::DataDirVersion(_)) = answer {
+        if let Ok(Response::DataDirVersion(_)) = response {
             // Wait before letting the peer record this version. Another store may still report that this data directory
             // is a stale copy, and the peer would then reject the original.
             may_start.raised().await;
-            let is_remembered =
+            let is_recorded =
                 rpc.call(Channel::Client, &address, Request::RecordDataDirVersion, timeout).await.is_ok();
             // Retry if the wrong node responded, because the intended one may be the only node that knows a later
             // version.
-            if is_remembered && !peers.reaches_wrong_node(&context.address_book(), Channel::Client, &address) {
+            if is_recorded && !peers.reaches_wrong_node(&context.address_book(), Channel::Client, &address) {
                 return;
             }
         }

@@ -122,7 +122,7 @@ pub struct Metrics {
     driver_cpu: Counter<f64, std::sync::atomic::AtomicU64>,
     entries_applied: Counter,
     elections: Counter,
-    resignations: Counter,
+    leader_step_downs: Counter,
     snapshots: Counter,
     quarantines: Counter,
     corrupt_values: Gauge,
@@ -177,7 +177,7 @@ impl Default for Metrics {
             driver_cpu: Counter::default(),
             entries_applied: Counter::default(),
             elections: Counter::default(),
-            resignations: Counter::default(),
+            leader_step_downs: Counter::default(),
             snapshots: Counter::default(),
             quarantines: Counter::default(),
             corrupt_values: Gauge::default(),
@@ -235,7 +235,7 @@ impl Metrics {
         );
         all.register("entries_applied", "Raft entries applied", self.entries_applied.clone());
         all.register("elections_won", "Elections that a replica of this node won", self.elections.clone());
-        all.register("leaders_resigned", "Leaders that lost touch with a majority", self.resignations.clone());
+        all.register("leaders_resigned", "Leaders that lost touch with a majority", self.leader_step_downs.clone());
         all.register("snapshots_installed", "Snapshots that replaced a replica's data", self.snapshots.clone());
         all.register("replicas_quarantined", "Replicas that were put out of service", self.quarantines.clone());
         all.register("damaged_values", "Damaged values that are not repaired yet", self.corrupt_values.clone());
@@ -407,12 +407,12 @@ impl Metrics {
     }
 
     /// Updates the counter that corresponds to a state machine's trace event, if there is one.
-    pub fn record_trace_event(&self, fact: &TraceEvent) {
-        let (counter, by) = match fact {
+    pub fn record_trace_event(&self, event: &TraceEvent) {
+        let (counter, by) = match event {
             TraceEvent::Disk(DiskEvent::Committed { bytes }) => (&self.committed_bytes, *bytes),
             TraceEvent::Applied { .. } => (&self.entries_applied, 1),
             TraceEvent::BecameLeader { shard, .. } if *shard != ShardId::METADATA => (&self.elections, 1),
-            TraceEvent::SteppedDown { shard, .. } if *shard != ShardId::METADATA => (&self.resignations, 1),
+            TraceEvent::SteppedDown { shard, .. } if *shard != ShardId::METADATA => (&self.leader_step_downs, 1),
             TraceEvent::SnapshotInstalled { .. } => (&self.snapshots, 1),
             TraceEvent::Quarantined { .. } => (&self.quarantines, 1),
             TraceEvent::Split { .. } => (&self.splits, 1),

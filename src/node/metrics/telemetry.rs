@@ -6,11 +6,11 @@
 //!
 //! Invariants:
 //! - a node has all records of a run up to the last one that it received, except those dropped for their age or number
-//!   (test `records_pass_through_a_third_node_once_and_keep_their_age`);
+//!   (test `relayed_records_are_deduplicated_and_keep_their_age`);
 //! - all times, including those of copied records, are milliseconds on this node's monotonic clock (test
-//!   `records_pass_through_a_third_node_once_and_keep_their_age`);
+//!   `relayed_records_are_deduplicated_and_keep_their_age`);
 //! - memory is bounded by [`SAMPLES_MAX`], [`EVENTS_MAX`] and [`TEXT_BYTES_MAX`] (test
-//!   `a_flood_of_one_kind_is_bounded_and_displaces_no_other`).
+//!   `event_flood_is_bounded_and_evicts_no_other_kind`).
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -54,7 +54,7 @@ fn burst_max(kind: EventKind) -> u64 {
 /// A class of events that is counted between two samples and summarized in one event, since a node may see thousands
 /// per second.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Tally {
+enum EventClass {
     Elections,
     OperatorsEnded { kind: &'static str, is_done: bool },
     Burst(EventKind),
@@ -74,7 +74,7 @@ struct TelemetryState {
     own_run_id: Option<RunId>,
     runs: BTreeMap<RunId, RunRecords>,
     /// For each class of counted events, the time of its latest event and its count since the last load sample.
-    tallies: BTreeMap<Tally, (i64, u64)>,
+    event_counts: BTreeMap<EventClass, (i64, u64)>,
     /// Shards that splits created on this node since the last sample. Their first election is not reported separately.
     new_split_shards: BTreeSet<ShardId>,
     /// Commands that a tool may still retry, each with the time of its latest attempt, oldest first.
@@ -123,7 +123,7 @@ impl Telemetry {
     /// Records a timeline event of this node, or only counts it if its kind has exceeded the burst limit.
     pub fn record_event(&self, at: Instant, kind: EventKind, text: String) {
         let mut state = self.lock();
-        if state.count(millis(at), Tally::Burst(kind)) <= burst_max(kind) {
+        if state.count(millis(at), EventClass::Burst(kind)) <= burst_max(kind) {
             state.record_event(millis(at), kind, text);
         }
     }
@@ -135,7 +135,7 @@ impl Telemetry {
         let mut state = self.lock();
         let open = &mut state.open_commands;
         open.retain(|(_, last)| millis(at) - last <= COMMAND_RETRY_WINDOW_MS);
-        let earlier = open.iter().position(|(other, _)| other == text).and_then(|place| open.remove(place));
+        let earlier = open.iter().position(|(other, _)| other == text).and_then(|index| open.remove(index));
         if open.len() == OPEN_COMMANDS_MAX {
             open.pop_front();
         }
@@ -154,9 +154,9 @@ impl Telemetry {
     /// Records a trace event if it belongs on the timeline. Other events, such as those of requests, take no lock and
     /// do not read the clock.
     #[inline]
-    pub fn record_trace_event(&self, fact: &TraceEvent, now: impl FnOnce() -> Instant) {
+    pub fn record_trace_event(&self, event: &TraceEvent, now: impl FnOnce() -> Instant) {
         if matches!(
-            fact,
+            event,
             TraceEvent::BecameLeader { .. }
                 | TraceEvent::Quarantined { .. }
                 | TraceEvent::OperatorEnded { .. }
@@ -164,20 +164,20 @@ impl Telemetry {
                 | TraceEvent::Split { is_leader: true, .. }
                 | TraceEvent::Merged { is_leader: true, .. }
         ) {
-            self.record_timeline_trace_event(fact, now());
+            self.record_timeline_trace_event(event, now());
         }
     }
 
-    fn record_timeline_trace_event(&self, fact: &TraceEvent, now: Instant) {
+    fn record_timeline_trace_event(&self, event: &TraceEvent, now: Instant) {
         let name = self.lock().own_name();
-        match fact {
+        match event {
             TraceEvent::BecameLeader { shard: ShardId::METADATA, term, .. } => {
                 self.record_event(now, EventKind::Election, format!("{name} leads Prophet, in term {term}"));
             }
             TraceEvent::BecameLeader { shard, .. } => {
                 let mut state = self.lock();
                 if !state.new_split_shards.remove(shard) {
-                    state.count(millis(now), Tally::Elections);
+                    state.count(millis(now), EventClass::Elections);
                 }
             }
             // Split and merge events omit the boundary key, which a viewer may not be allowed to read.
@@ -189,7 +189,7 @@ impl Telemetry {
                 self.record_event(now, EventKind::Merge, format!("{name} has merged {} into {}", right.id, left.id));
             }
             &TraceEvent::OperatorEnded { kind, is_done } => {
-                self.lock().count(millis(now), Tally::OperatorsEnded { kind, is_done });
+                self.lock().count(millis(now), EventClass::OperatorsEnded { kind, is_done });
             }
             // Omit the reason: it may contain a key, which a viewer may not be allowed to read.
             TraceEvent::Quarantined { shard, .. } => {
@@ -199,7 +199,7 @@ impl Telemetry {
                 DecisionKind::Repair => self.record_event(now, EventKind::Repair, text.clone()),
                 DecisionKind::Move => self.record_event(now, EventKind::Move, text.clone()),
                 DecisionKind::Other => self.record_event(now, EventKind::Decision, text.clone()),
-                // Finished operators are counted by `Tally::OperatorsEnded` instead.
+                // Finished operators are counted by `EventClass::OperatorsEnded` instead.
                 DecisionKind::OperatorEnd => {}
             },
             _ => {}
@@ -222,8 +222,8 @@ impl Telemetry {
         }
         state.new_split_shards.clear();
         let name = state.own_name();
-        for (tally, (at, count)) in std::mem::take(&mut state.tallies) {
-            if let Some((kind, text)) = summarize_tally(tally, count, &name) {
+        for (class, (at, count)) in std::mem::take(&mut state.event_counts) {
+            if let Some((kind, text)) = summarize_event_count(class, count, &name) {
                 state.record_event(at, kind, text);
             }
         }
@@ -312,8 +312,8 @@ impl TelemetryState {
     }
 
     /// Counts an event, and returns the new count.
-    fn count(&mut self, at: i64, tally: Tally) -> u64 {
-        let (last, count) = self.tallies.entry(tally).or_default();
+    fn count(&mut self, at: i64, class: EventClass) -> u64 {
+        let (last, count) = self.event_counts.entry(class).or_default();
         *last = at;
         *count += 1;
         *count
@@ -347,9 +347,9 @@ impl TelemetryState {
         let mut dropped = BTreeMap::from([(None, now - SAMPLE_AGE_MAX_MS)]);
         for (kind, mut times) in times {
             let limit = if kind.is_some() { EVENTS_MAX } else { SAMPLES_MAX };
-            if let Some(place) = times.len().checked_sub(limit + 1) {
+            if let Some(index) = times.len().checked_sub(limit + 1) {
                 let until = dropped.entry(kind).or_insert(i64::MIN);
-                *until = (*until).max(*times.select_nth_unstable(place).1);
+                *until = (*until).max(*times.select_nth_unstable(index).1);
             }
         }
         let own = self.own_run_id;
@@ -364,22 +364,22 @@ impl TelemetryState {
 
 /// Returns the event that summarizes `count` events of one class on the node `name`, or `None` if all were recorded
 /// individually.
-fn summarize_tally(tally: Tally, count: u64, name: &str) -> Option<(EventKind, String)> {
+fn summarize_event_count(class: EventClass, count: u64, name: &str) -> Option<(EventKind, String)> {
     let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
-    match tally {
-        Tally::Elections => {
+    match class {
+        EventClass::Elections => {
             Some((EventKind::Election, format!("{name} has become the leader of {}", counted(count, "shard"))))
         }
-        Tally::OperatorsEnded { kind, is_done } => {
+        EventClass::OperatorsEnded { kind, is_done } => {
             let operators = counted(count, &format!("{kind} operator"));
             let text = format!("Prophet has {} {operators}", if is_done { "finished" } else { "cancelled" });
             Some((if kind == "repair" { EventKind::Repair } else { EventKind::Move }, text))
         }
-        Tally::Burst(kind) if count > burst_max(kind) => {
+        EventClass::Burst(kind) if count > burst_max(kind) => {
             let more = counted(count - burst_max(kind), &format!("more {} event", kind.name()));
             Some((kind, format!("{name} had {more}, not listed here")))
         }
-        Tally::Burst(_) => None,
+        EventClass::Burst(_) => None,
     }
 }
 
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_one_kind_is_bounded_and_displaces_no_other() {
+    fn event_flood_is_bounded_and_evicts_no_other_kind() {
         let telemetry = node(1, at(0));
         for round in 1..=1000 {
             (0..10).for_each(|_| telemetry.record_event(at(round * 5), EventKind::Move, "é".repeat(400)));
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn records_pass_through_a_third_node_once_and_keep_their_age() {
+    fn relayed_records_are_deduplicated_and_keep_their_age() {
         let first = node(1, at(9000));
         let second = node(2, at(0));
         let third = node(3, at(0));
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_one_event_until_it_is_closed_or_no_longer_repeated() {
+    fn retries_of_an_admin_command_are_recorded_as_one_event() {
         let telemetry = node(1, at(0));
         for second in 0..100 {
             ["recover", "give up"].iter().for_each(|text| telemetry.open_command(at(second), text));

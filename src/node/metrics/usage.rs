@@ -26,7 +26,7 @@ use matrixkv_base::{
 /// one.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Number of requests per period that are counted exactly. Later ones are sampled at a decreasing rate.
-const EXACT_REQUESTS: u64 = 1024;
+const UNSAMPLED_REQUESTS_PER_PERIOD: u64 = 1024;
 /// Lowest sampling rate: on average, at least one in this many requests is counted.
 const SAMPLING_STRIDE_MAX: u64 = 128;
 /// Requests of at least this many bytes are always counted, never sampled.
@@ -128,7 +128,7 @@ impl UsageTracker {
     pub fn count(&self, now: Instant, names: [&[u8]; 3], bytes: u64, shard: impl FnOnce() -> Option<ShardId>) {
         let number = self.period_requests.fetch_add(1, Relaxed);
         let stride =
-            if bytes >= LARGE_REQUEST_BYTES { 1 } else { (number / EXACT_REQUESTS + 1).min(SAMPLING_STRIDE_MAX) };
+            if bytes >= LARGE_REQUEST_BYTES { 1 } else { (number / UNSAMPLED_REQUESTS_PER_PERIOD + 1).min(SAMPLING_STRIDE_MAX) };
         // Sample by a hash of the number. Taking every n-th request would always miss some of the clients that strictly
         // alternate.
         if (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32).is_multiple_of(stride) {

@@ -21,7 +21,7 @@ pub(crate) async fn measure_delays(
     condition: mpsc::Sender<NodeCondition>,
 ) {
     let env = &context.env;
-    let strain = &context.metrics.driver_delays;
+    let driver_delays = &context.metrics.driver_delays;
     let mut rng = context.env.rng();
     let mut cpu = DelaySamples::default();
     let mut disk = DelaySamples::default();
@@ -32,8 +32,8 @@ pub(crate) async fn measure_delays(
         let pause = rng.duration(SAMPLE_INTERVAL * 3 / 4, SAMPLE_INTERVAL * 5 / 4);
         env.sleep(pause).await;
         let now = env.now();
-        cpu.add(now, now.since(began + pause).max(strain.turns.take().unwrap_or_default()));
-        strain.commits.take().into_iter().for_each(|took| disk.add(now, took));
+        cpu.add(now, now.since(began + pause).max(driver_delays.turns.take().unwrap_or_default()));
+        driver_delays.commits.take().into_iter().for_each(|took| disk.add(now, took));
         let [cpu, disk] = [&cpu, &disk].map(|samples| samples.median(now).unwrap_or_default());
         let _ = condition.try_send(NodeCondition {
             store: context.identity.get().store,

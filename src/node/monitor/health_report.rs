@@ -43,15 +43,15 @@ impl HealthReporter {
     pub fn respond(&self, ticket: u64, store: Option<StoreHealthReport>) {
         let failures = self.context.network.failures();
         let notes = [
-            self.context.config.volatile_data.map(|why| HealthNote::VolatileData.entry(why)),
-            self.context.status().why_writes_refused().map(|why| HealthNote::NoWritesYet.entry(&why)),
+            self.context.config.volatile_data.map(|reason| HealthNote::VolatileData.entry(reason)),
+            self.context.status().why_writes_refused().map(|reason| HealthNote::NoWritesYet.entry(&reason)),
             self.context.status().is_stopping().then(|| HealthNote::ShuttingDown.entry("")),
-            self.context.status().rejoin.why_not_rejoined().map(|lack| HealthNote::NotRejoined.entry(&lack)),
+            self.context.status().rejoin.why_not_rejoined().map(|reason| HealthNote::NotRejoined.entry(&reason)),
             self.context.status().rejoin.is_out_of_service().then(|| HealthNote::NotReady.entry("")),
             self.context.status().other_clusters().map(|others| HealthNote::OtherClusters.entry(&others.description)),
-            self.context.status().why_waiting_for_restore().map(|why| HealthNote::RestorePending.entry(&why)),
+            self.context.status().why_waiting_for_restore().map(|reason| HealthNote::RestorePending.entry(&reason)),
             self.ignored_stores().map(|stores| HealthNote::IgnoresStores.entry(&stores)),
-            self.config_warnings().map(|doubts| HealthNote::SuspectConfig.entry(&doubts)),
+            self.config_warnings().map(|warnings| HealthNote::SuspectConfig.entry(&warnings)),
             self.context.config.is_standalone().then(|| HealthNote::Standalone.entry("")),
             self.context.config.console_address().map(|address| HealthNote::ConsoleAddress.entry(&address)),
         ];
@@ -68,7 +68,7 @@ impl HealthReporter {
                 .env
                 .network()
                 .certificate_expiry()
-                .map(|end| end.saturating_sub(self.context.env.unix_time())),
+                .map(|expiry| expiry.saturating_sub(self.context.env.unix_time())),
         };
         self.store.respond(ticket, Response::HealthReport(Box::new(health_report)));
     }
@@ -76,18 +76,18 @@ impl HealthReporter {
     /// Returns the configuration warnings and the recently rejected connections as one message. A rejected caller may
     /// be a client that is missing from `security.trusted-networks`.
     fn config_warnings(&self) -> Option<String> {
-        let doubts = Vec::from_iter(
+        let warnings = Vec::from_iter(
             self.context.status().startup_warnings().into_iter().chain(self.context.env.network().recent_refusals()),
         );
-        (!doubts.is_empty()).then(|| doubts.join("; "))
+        (!warnings.is_empty()).then(|| warnings.join("; "))
     }
 
     fn ignored_stores(&self) -> Option<String> {
         let ignored = self.context.fencing().ignored_stores(self.context.env.now());
-        let book = self.context.address_book();
+        let address_book = self.context.address_book();
         let stores: Vec<_> = ignored
             .into_iter()
-            .map(|(store, why)| fencing_errors::describe_ignored(&book.name_of(store), why))
+            .map(|(store, reason)| fencing_errors::describe_ignored(&address_book.name_of(store), reason))
             .collect();
         (!stores.is_empty()).then(|| stores.join("; "))
     }

@@ -49,8 +49,8 @@ async fn find_peer_that_cannot_ping(context: &Context, peers: Vec<&StoreInfo>) -
     let timeout = context.router.rpc().extend_timeout(PING_TIMEOUT);
     let pings = peers.into_iter().map(async |peer| {
         let ping = Request::Forward(Box::new(Forward { address: address.into(), timeout, request: Forwarded::Ping }));
-        let answer = context.router.rpc().call(Channel::Client, &peer.client_address, ping, timeout * 2).await;
-        let is_reached = matches!(answer, Ok(Response::Pong | Response::Stalled));
+        let response = context.router.rpc().call(Channel::Client, &peer.client_address, ping, timeout * 2).await;
+        let is_reached = matches!(response, Ok(Response::Pong | Response::Stalled));
         (!is_reached).then(|| format!("{} cannot reach this node at {address}", peer.name))
     });
     join_all(pings).await.into_iter().flatten().next()

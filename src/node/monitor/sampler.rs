@@ -54,17 +54,17 @@ async fn run(context: Arc<Context>) {
         env.sleep(pause).await;
         checker.copy_telemetry(&metrics.telemetry, TELEMETRY_NEIGHBOURS).await;
     }
-    let mut silences = UnresponsiveNeighbours::default();
+    let mut unresponsive = UnresponsiveNeighbours::default();
     loop {
         env.sleep((before.at + telemetry::SAMPLE_INTERVAL).since(env.now())).await;
         let reading = read();
         let sample =
             LoadSample { memory: env.resident_bytes(), available: metrics.disk_available(), ..reading.since(&before) };
         metrics.telemetry.record_sample(reading.at, env.unix_time(), context.identity.get().store, sample);
-        let answers = checker.copy_telemetry(&metrics.telemetry, TELEMETRY_NEIGHBOURS).await;
-        silences.0.retain(|store, _| answers.iter().any(|(info, _)| info.id == *store));
-        for (info, has_answered) in answers {
-            if let Some((at, change)) = silences.record_result(reading.at, info.id, has_answered) {
+        let responses = checker.copy_telemetry(&metrics.telemetry, TELEMETRY_NEIGHBOURS).await;
+        unresponsive.0.retain(|store, _| responses.iter().any(|(info, _)| info.id == *store));
+        for (info, has_responded) in responses {
+            if let Some((at, change)) = unresponsive.record_result(reading.at, info.id, has_responded) {
                 metrics.telemetry.record_event(at, EventKind::Node, format!("{} {change}", info.full_name()));
             }
         }
@@ -113,9 +113,9 @@ struct UnresponsiveNeighbours(BTreeMap<StoreId, UnresponsiveState>);
 impl UnresponsiveNeighbours {
     /// Records whether `store` has responded. Returns the time and text of a timeline event if the store has just
     /// missed its second request in a row, or has recovered from that.
-    fn record_result(&mut self, now: Instant, store: StoreId, has_answered: bool) -> Option<(Instant, &'static str)> {
+    fn record_result(&mut self, now: Instant, store: StoreId, has_responded: bool) -> Option<(Instant, &'static str)> {
         let before = self.0.remove(&store);
-        if has_answered {
+        if has_responded {
             return matches!(before, Some(UnresponsiveState::Reported)).then_some((now, "answers again"));
         }
         self.0.insert(

@@ -77,7 +77,7 @@ pub struct NodeStatus {
     why_writes_refused: Mutex<Option<String>>,
     /// The node's start time, if it must reject reads for as long as it rejects writes, see [`Self::refuse_reads_too`].
     /// That applies to a node with a new data directory whose configuration sets its role but has no `peers`.
-    role_file_start_time: OnceLock<Instant>,
+    refuses_reads_since: OnceLock<Instant>,
     is_isolated: AtomicBool,
     /// Wakes the ports when `is_isolated` changes.
     isolation_changed: Notify,
@@ -86,9 +86,9 @@ pub struct NodeStatus {
     /// Number of ports that closed during an outage and have not reopened yet.
     closed_ports: AtomicUsize,
     /// Whether a shard has responded to this node since the last check for an outage.
-    has_served: AtomicBool,
+    has_recent_success: AtomicBool,
     /// Whether a request has failed since the last check for an outage.
-    has_failed: AtomicBool,
+    has_recent_failure: AtomicBool,
     is_disk_full: AtomicBool,
     other_clusters: Mutex<Option<OtherClusters>>,
     /// Why the node has not joined its cluster yet, if the reason is more specific than a new data directory.
@@ -107,8 +107,8 @@ impl NodeStatus {
     pub fn state(&self) -> NodeState {
         if self.is_stopping() {
             NodeState::Stopping
-        } else if let Some(why) = self.why_writes_refused() {
-            NodeState::Starting(why)
+        } else if let Some(reason) = self.why_writes_refused() {
+            NodeState::Starting(reason)
         } else if self.is_isolated() || self.closed_ports.load(Relaxed) > 0 {
             // A client that waits for a ready node must find all its ports open.
             NodeState::Isolated
@@ -121,18 +121,18 @@ impl NodeStatus {
 
     /// Returns the `/ready` check that reports the node's state as a problem, or `None` if the state allows serving.
     pub fn failed_check(&self) -> Option<ReadinessCheck> {
-        let (name, trouble) = match self.state() {
+        let (name, problem) = match self.state() {
             NodeState::Stopping => ("shutdown", "this node is shutting down".into()),
             // Do not fail readiness: the nodes that this one waits for may start only once it is ready, as with
             // `depends_on` in a Compose file.
-            NodeState::Starting(why) if self.role_file_start_time.get().is_some() => {
-                return Some(ReadinessCheck { name: "replication", is_required: false, problem: Some(why) });
+            NodeState::Starting(reason) if self.refuses_reads_since.get().is_some() => {
+                return Some(ReadinessCheck { name: "replication", is_required: false, problem: Some(reason) });
             }
-            NodeState::Starting(why) => ("replication", why),
+            NodeState::Starting(reason) => ("replication", reason),
             NodeState::Isolated => ("shards", NO_SERVICE.into()),
             NodeState::DiskFull | NodeState::Serving => return None,
         };
-        Some(ReadinessCheck { name, is_required: true, problem: Some(trouble) })
+        Some(ReadinessCheck { name, is_required: true, problem: Some(problem) })
     }
 
     /// Locks and returns this node's state in a restore from volume snapshots.
@@ -154,22 +154,22 @@ impl NodeStatus {
         self.is_stopping.load(Relaxed)
     }
 
-    /// Starts rejecting writes because the new cluster is not replicated yet. `lack` describes what is missing.
-    pub fn refuse_writes(&self, lack: &str) {
-        *lock(&self.why_writes_refused) = Some(format!("the cluster takes writes once it is replicated, and {lack}"));
+    /// Starts rejecting writes because the new cluster is not replicated yet. `shortfall` describes what is missing.
+    pub fn refuse_writes(&self, shortfall: &str) {
+        *lock(&self.why_writes_refused) = Some(format!("the cluster takes writes once it is replicated, and {shortfall}"));
         self.is_starting.store(true, Relaxed);
     }
 
     /// Makes [`Self::refuse_writes`] apply to reads too. A node without a peer list may have bootstrapped a second
     /// cluster after losing its data directory, and would then report every key as missing.
     pub fn refuse_reads_too(&self, start: Instant) {
-        self.role_file_start_time.get_or_init(|| start);
+        self.refuses_reads_since.get_or_init(|| start);
     }
 
     /// Returns the node's start time if it currently rejects reads as well as writes.
     #[inline]
     pub fn refusing_reads_since(&self) -> Option<Instant> {
-        if self.is_starting.load(Relaxed) { self.role_file_start_time.get().copied() } else { None }
+        if self.is_starting.load(Relaxed) { self.refuses_reads_since.get().copied() } else { None }
     }
 
     /// Starts accepting writes.
@@ -184,8 +184,8 @@ impl NodeStatus {
         if self.is_starting.load(Relaxed) { lock(&self.why_writes_refused).clone() } else { None }
     }
 
-    pub(crate) fn set_isolated(&self, is_cut_off: bool) {
-        self.is_isolated.store(is_cut_off, Relaxed);
+    pub(crate) fn set_isolated(&self, is_isolated: bool) {
+        self.is_isolated.store(is_isolated, Relaxed);
         self.isolation_changed.notify_waiters();
     }
 
@@ -229,24 +229,24 @@ impl NodeStatus {
     #[inline]
     pub fn record_success(&self) {
         // Load first: every request gets here, and unconditional stores would bounce the cache line between cores.
-        if !self.has_served.load(Relaxed) {
-            self.has_served.store(true, Relaxed);
+        if !self.has_recent_success.load(Relaxed) {
+            self.has_recent_success.store(true, Relaxed);
         }
     }
 
     /// Records that a valid request failed, or that its client gave up waiting.
     pub fn record_failure(&self) {
-        self.has_failed.store(true, Relaxed);
+        self.has_recent_failure.store(true, Relaxed);
     }
 
     /// Returns whether a shard has responded since the last call, and resets the flag.
     pub fn take_success(&self) -> bool {
-        self.has_served.swap(false, Relaxed)
+        self.has_recent_success.swap(false, Relaxed)
     }
 
     /// Returns whether a request has failed since the last call, and resets the flag.
     pub fn take_failure(&self) -> bool {
-        self.has_failed.swap(false, Relaxed)
+        self.has_recent_failure.swap(false, Relaxed)
     }
 
     pub(crate) fn set_disk_full(&self, is_full: bool) {
@@ -278,33 +278,33 @@ impl NodeStatus {
     }
 
     /// Sets the reason that clients are given while the node has not joined its cluster.
-    pub fn set_why_not_joined(&self, why: &str) {
-        *lock(&self.why_not_joined) = Some(why.into());
+    pub fn set_why_not_joined(&self, reason: &str) {
+        *lock(&self.why_not_joined) = Some(reason.into());
     }
 
     /// Returns why the node has not joined its cluster yet, followed by any startup warnings.
     pub fn why_not_joined(&self) -> Arc<str> {
-        let why = lock(&self.why_not_joined).clone();
-        let why = why.unwrap_or_else(|| "its folder is new, and it waits for a majority of Prophet".into());
+        let reason = lock(&self.why_not_joined).clone();
+        let reason = reason.unwrap_or_else(|| "its folder is new, and it waits for a majority of Prophet".into());
         match self.startup_warnings() {
-            Some(doubts) => format!("{why}; {doubts}").into(),
-            None => why,
+            Some(warnings) => format!("{reason}; {warnings}").into(),
+            None => reason,
         }
     }
 
     /// Sets or clears the warning about a likely startup mistake for `topic`. Returns whether it changed.
-    pub fn set_startup_warning(&self, topic: &'static str, doubt: Option<&str>) -> bool {
-        let mut doubts = lock(&self.startup_warnings);
-        let before = match doubt {
-            Some(doubt) => doubts.insert(topic, doubt.to_owned()),
-            None => doubts.remove(topic),
+    pub fn set_startup_warning(&self, topic: &'static str, warning: Option<&str>) -> bool {
+        let mut warnings = lock(&self.startup_warnings);
+        let before = match warning {
+            Some(warning) => warnings.insert(topic, warning.to_owned()),
+            None => warnings.remove(topic),
         };
-        before.as_deref() != doubt
+        before.as_deref() != warning
     }
 
     /// Returns all startup warnings in one message. Each includes its remedy.
     pub fn startup_warnings(&self) -> Option<String> {
-        let doubts: Vec<_> = lock(&self.startup_warnings).values().cloned().collect();
-        (!doubts.is_empty()).then(|| doubts.join("; "))
+        let warnings: Vec<_> = lock(&self.startup_warnings).values().cloned().collect();
+        (!warnings.is_empty()).then(|| warnings.join("; "))
     }
 }

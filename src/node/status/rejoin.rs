@@ -53,15 +53,15 @@ impl RejoinTracker {
         if !is_ready {
             return None;
         }
-        let looked = self.evaluated.notified();
+        let evaluated = self.evaluated.notified();
         if *lock(&self.state) != RejoinStatus::HasRejoined {
             self.evaluation_requested.notify_one();
-            within(env, EVALUATION_TIMEOUT, looked).await;
+            within(env, EVALUATION_TIMEOUT, evaluated).await;
         }
         let (is_required, problem) = match lock(&self.state).clone() {
             RejoinStatus::Unknown => (true, Some("this node has not heard from its peers yet".into())),
-            RejoinStatus::NotYet(why) => (true, Some(why)),
-            RejoinStatus::ReadyAsFallback(why) => (false, Some(why)),
+            RejoinStatus::NotYet(reason) => (true, Some(reason)),
+            RejoinStatus::ReadyAsFallback(reason) => (false, Some(reason)),
             RejoinStatus::HasRejoined => (true, None),
         };
         Some(ReadinessCheck { name: "rejoined", is_required, problem })
@@ -86,7 +86,7 @@ impl RejoinTracker {
     /// Returns why the node had not rejoined at the last evaluation.
     pub fn why_not_rejoined(&self) -> Option<String> {
         match &*lock(&self.state) {
-            RejoinStatus::NotYet(why) | RejoinStatus::ReadyAsFallback(why) => Some(why.clone()),
+            RejoinStatus::NotYet(reason) | RejoinStatus::ReadyAsFallback(reason) => Some(reason.clone()),
             RejoinStatus::Unknown | RejoinStatus::HasRejoined => None,
         }
     }

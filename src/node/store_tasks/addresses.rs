@@ -30,7 +30,7 @@ pub(super) async fn fetch_and_save_all(context: &Context) -> Result<bool, NodeEr
 /// directory could not ask the new store whether it is stale.
 ///
 /// Returns the commands that may be executed. Prophet repeats the others in a later heartbeat response.
-pub(super) async fn prepare_orders(
+pub(super) async fn save_addresses_for_orders(
     context: &Context,
     mut orders: Vec<ShardOrder>,
 ) -> Result<Vec<ShardOrder>, NodeError> {
@@ -81,8 +81,8 @@ pub(crate) fn on_peer_addresses(context: &Context, sender: Identity, store: Stor
     let known = address_book.stores.get(&store.id);
     // Ignore the message if this run of the store is already in the address book, because Prophet's information about
     // its state and load may be newer.
-    let is_news = known.is_none_or(|known| known.incarnation < store.incarnation);
-    if is_news && (store.id, store.node) == (sender.store, sender.node) {
+    let is_newer = known.is_none_or(|known| known.incarnation < store.incarnation);
+    if is_newer && (store.id, store.node) == (sender.store, sender.node) {
         probe!(Fencing, known.is_none(), "a node learns of a new store from that store");
         address_book.update_from_peer(vec![store]);
     }

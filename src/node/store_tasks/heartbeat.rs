@@ -65,16 +65,16 @@ impl HeartbeatClient {
         loop {
             let request =
                 ProphetRequest::Register(Box::new(self.initial_store_info(StoreId::NONE, ClusterVersion::FIRST)));
-            let answer = self.context.router.prophet().call(request).await;
+            let response = self.context.router.prophet().call(request).await;
             // Do not overwrite the reason that a Prophet node without a cluster already reports. That one is more
             // precise: the node is waiting to bootstrap or join a cluster.
             let has_other_reason =
                 self.context.config.prophet.prophet_node && self.context.identity.get().cluster.is_none();
-            if let (Err(why), false) = (&answer, has_other_reason) {
-                let role = peer_list::not_a_member_hint(&self.context.config).unwrap_or_default();
-                self.context.status().set_why_not_joined(&format!("it cannot register with Prophet yet: {why}{role}"));
+            if let (Err(reason), false) = (&response, has_other_reason) {
+                let hint = peer_list::not_a_member_hint(&self.context.config).unwrap_or_default();
+                self.context.status().set_why_not_joined(&format!("it cannot register with Prophet yet: {reason}{hint}"));
             }
-            match answer {
+            match response {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
                     // Only the response reveals that the cluster's version is too old, and by then the cluster has
                     // registered this store. The error therefore says how to remove it.
@@ -99,17 +99,17 @@ impl HeartbeatClient {
                         return Ok((cluster, store));
                     }
                 }
-                Ok(ProphetReply::Refused(why)) => return Err(NodeError::rejected_by_prophet(None, &why)),
-                Ok(ProphetReply::RefusedWithCause(cause, why)) => {
-                    return Err(NodeError::rejected_by_prophet(Some(cause), &why));
+                Ok(ProphetReply::Refused(reason)) => return Err(NodeError::rejected_by_prophet(None, &reason)),
+                Ok(ProphetReply::RefusedWithCause(cause, reason)) => {
+                    return Err(NodeError::rejected_by_prophet(Some(cause), &reason));
                 }
                 Ok(other) => log::warn!(?other, "Prophet sent a reply of an unexpected type"),
-                Err(why) if self.context.env.now() >= warn_at => {
-                    let role = peer_list::not_a_member_hint(&self.context.config).unwrap_or_default();
-                    log::warn!(why, "this node cannot register with Prophet yet, and keeps trying{role}");
+                Err(reason) if self.context.env.now() >= warn_at => {
+                    let hint = peer_list::not_a_member_hint(&self.context.config).unwrap_or_default();
+                    log::warn!(reason, "this node cannot register with Prophet yet, and keeps trying{hint}");
                     warn_at = self.context.env.now() + WARNING_INTERVAL;
                 }
-                Err(why) => log::debug!(why, "not registered yet"),
+                Err(reason) => log::debug!(reason, "not registered yet"),
             }
             let pause = self.context.env.rng().jitter(REGISTER_RETRY_DELAY);
             self.context.env.sleep(pause).await;
@@ -126,21 +126,20 @@ impl HeartbeatClient {
         // registering. A store does not register again after a restart, so it could not inherit the list a second time.
         address_change::save_allow_list(&self.context).await?;
         self.context.update_old_build_lockout();
-        let mut folder = self.data_dir.lock().await;
-        (folder.record.cluster, folder.record.store) = (cluster, store);
-        folder.record.version = folder.record.version.max(version);
-        folder.save(&self.context.env).await?;
+        let mut data_dir = self.data_dir.lock().await;
+        (data_dir.record.cluster, data_dir.record.store) = (cluster, store);
+        data_dir.record.version = data_dir.record.version.max(version);
+        data_dir.save(&self.context.env).await?;
         self.context.identity.set_store(store);
         self.context.router.record_prophet_contact();
         log::info!(%cluster, %store, "registered");
         Ok(())
     }
 
-    /// Returns the [`StoreInfo`] of this store before it has any statistics. `folder` is the data directory's cluster
-    /// version.
-    pub fn initial_store_info(&self, store: StoreId, folder: ClusterVersion) -> StoreInfo {
+    /// Returns the [`StoreInfo`] of this store before it has any statistics.
+    pub fn initial_store_info(&self, store: StoreId, data_dir_version: ClusterVersion) -> StoreInfo {
         let heartbeat = self.context.config.replication.store_heartbeat_duration;
-        self.store_info(store, folder, &StoreStats { heartbeat, ..StoreStats::default() })
+        self.store_info(store, data_dir_version, &StoreStats { heartbeat, ..StoreStats::default() })
     }
 
     fn store_info(&self, store: StoreId, data_dir_version: ClusterVersion, stats: &StoreStats) -> StoreInfo {
@@ -179,31 +178,31 @@ impl HeartbeatClient {
 
     /// Sends the store's heartbeats and applies the responses. Fails if Prophet rejects this store.
     pub async fn send_store_heartbeats(self, mut stats_inbox: mpsc::Receiver<StoreStats>) -> Result<(), NodeError> {
-        let mut is_answered = true;
+        let mut is_reachable = true;
         let mut warned = BTreeSet::new();
         while let Some(stats) = stats_inbox.recv().await {
             self.report_pending_calls();
-            let folder = self.data_dir.lock().await.record.version;
-            let info = self.store_info(self.context.identity.get().store, folder, &stats);
+            let data_dir_version = self.data_dir.lock().await.record.version;
+            let info = self.store_info(self.context.identity.get().store, data_dir_version, &stats);
             let StoreStats { quarantined, leaderless, orphaned_ranges, without_data, .. } = stats;
             let heartbeat = StoreHeartbeat { info, quarantined, leaderless, missing_shards: without_data };
             buggify!(Prophet, "store-heartbeat-late");
-            let answer =
+            let response =
                 self.context.router.prophet().call(ProphetRequest::store_heartbeat(heartbeat, orphaned_ranges)).await;
             self.report_pending_calls();
-            if answer.is_ok() != is_answered {
-                is_answered = answer.is_ok();
-                match &answer {
+            if response.is_ok() != is_reachable {
+                is_reachable = response.is_ok();
+                match &response {
                     Ok(_) => log::info!("Prophet answers again"),
-                    Err(why) => {
-                        log::warn!(why, "Prophet does not answer: data are served, and nothing is repaired or moved")
+                    Err(reason) => {
+                        log::warn!(reason, "Prophet does not answer: data are served, and nothing is repaired or moved")
                     }
                 }
             }
-            if let Ok(ProphetReply::StoreWithServedKeys(_, served)) = &answer {
+            if let Ok(ProphetReply::StoreWithServedKeys(_, served)) = &response {
                 self.store.send(store::Input::OrphansServed(served.clone()));
             }
-            match answer {
+            match response {
                 Ok(ProphetReply::Store(mut orders) | ProphetReply::StoreWithServedKeys(mut orders, _)) => {
                     self.context.router.record_prophet_contact();
                     self.users.confirm_settings(&mut orders).await?;
@@ -220,9 +219,9 @@ impl HeartbeatClient {
                     self.raise_data_dir_version(orders.data_dir_version).await?;
                     self.store.send(store::Input::StoreOrders(orders));
                 }
-                Ok(ProphetReply::Refused(why)) => return Err(NodeError::rejected_by_prophet(None, &why)),
-                Ok(ProphetReply::RefusedWithCause(cause, why)) => {
-                    return Err(NodeError::rejected_by_prophet(Some(cause), &why));
+                Ok(ProphetReply::Refused(reason)) => return Err(NodeError::rejected_by_prophet(None, &reason)),
+                Ok(ProphetReply::RefusedWithCause(cause, reason)) => {
+                    return Err(NodeError::rejected_by_prophet(Some(cause), &reason));
                 }
                 Ok(_) | Err(_) => {}
             }
@@ -249,10 +248,10 @@ impl HeartbeatClient {
     /// Raises the data directory's cluster version to `version`, and persists it. The next heartbeat reports it to
     /// Prophet.
     async fn raise_data_dir_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
-        let mut folder = self.data_dir.lock().await;
-        if folder.record.version < version {
-            folder.record.version = version;
-            folder.save(&self.context.env).await?;
+        let mut data_dir = self.data_dir.lock().await;
+        if data_dir.record.version < version {
+            data_dir.record.version = version;
+            data_dir.save(&self.context.env).await?;
             log::info!("all nodes know {version}: no older build opens this data folder from now on");
         }
         Ok(())
@@ -298,7 +297,7 @@ impl HeartbeatClient {
                 if report_all {
                     self.store.send(store::Input::ReportAllShards);
                 }
-                let orders = addresses::prepare_orders(&self.context, orders).await?;
+                let orders = addresses::save_addresses_for_orders(&self.context, orders).await?;
                 buggify!(Membership, "shard-orders-late");
                 self.store.send(store::Input::ShardOrders(orders));
             }
@@ -309,26 +308,26 @@ impl HeartbeatClient {
 
     /// Sends the store's queries to Prophet, and passes the responses back. The store retries a query that gets no
     /// response.
-    pub(super) async fn send_queries(self, mut asks: mpsc::Receiver<ProphetQuery>) {
-        while let Some(ask) = asks.recv().await {
-            match ask {
-                ProphetQuery::Membership(asks) => {
-                    let answer = self.context.router.prophet().call(ProphetRequest::Membership(asks)).await;
-                    let Ok(ProphetReply::Removed(removals)) = answer else { continue };
+    pub(super) async fn send_queries(self, mut queries: mpsc::Receiver<ProphetQuery>) {
+        while let Some(query) = queries.recv().await {
+            match query {
+                ProphetQuery::Membership(queries) => {
+                    let response = self.context.router.prophet().call(ProphetRequest::Membership(queries)).await;
+                    let Ok(ProphetReply::Removed(removals)) = response else { continue };
                     for removal in removals {
                         buggify!(Membership, "replica-removal-late");
                         self.store.send(store::Input::RemovedByProphet(removal));
                     }
                 }
                 ProphetQuery::Boundaries(activity) => {
-                    let answer = self.context.router.prophet().call(ProphetRequest::Activity(activity)).await;
-                    let Ok(ProphetReply::Boundaries(orders)) = answer else { continue };
+                    let response = self.context.router.prophet().call(ProphetRequest::Activity(activity)).await;
+                    let Ok(ProphetReply::Boundaries(orders)) = response else { continue };
                     buggify!(SplitsAndMerges, "boundary-orders-late");
                     self.store.send(store::Input::BoundaryOrders(orders));
                 }
                 ProphetQuery::SplitIds { shard, replicas } => {
-                    let answer = self.context.router.prophet().call(ProphetRequest::SplitIds { shard, replicas }).await;
-                    let ids = match answer {
+                    let response = self.context.router.prophet().call(ProphetRequest::SplitIds { shard, replicas }).await;
+                    let ids = match response {
                         Ok(ProphetReply::SplitIds { shard, replicas }) => Some((shard, replicas)),
                         _ => None,
                     };
@@ -344,10 +343,10 @@ impl HeartbeatClient {
     pub async fn watch_disk_space(self) -> Result<(), NodeError> {
         loop {
             let disk = self.context.env.shared_disk();
-            let folder = self.context.config.dir_data.clone();
+            let data_dir = self.context.config.dir_data.clone();
             let reserve = self.context.config.limits.disk_reserve;
-            let look = move || ballast::ensure_exists(&*disk, &folder, reserve).map(|()| disk.space(&folder));
-            let space = self.context.env.offload(look).await.map_err(|error| NodeError::Disk(error.to_string()))?;
+            let measure = move || ballast::ensure_exists(&*disk, &data_dir, reserve).map(|()| disk.space(&data_dir));
+            let space = self.context.env.offload(measure).await.map_err(|error| NodeError::Disk(error.to_string()))?;
             if let Ok(Space { capacity, available }) = space {
                 self.store.send(store::Input::DiskSpace { capacity, available });
             }

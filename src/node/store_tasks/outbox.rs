@@ -54,16 +54,16 @@ impl Outbox {
         if self.context.engine.take_has_new_corruption() {
             self.disk_state.begin_repair();
         }
-        let may_share = sends.len() >= BATCHING_THRESHOLD.get();
-        let mut shared: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
+        let may_batch = sends.len() >= BATCHING_THRESHOLD.get();
+        let mut batches: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
         for send in sends {
             match send {
                 Send::Raft { to, bulk: false, message }
-                    if may_share
+                    if may_batch
                         && message.range.is_none()
                         && message.message.len() <= BATCHED_MESSAGE_BYTES_MAX.get() =>
                 {
-                    let messages = shared.entry(to).or_default();
+                    let messages = batches.entry(to).or_default();
                     messages.push(message);
                     if messages.len() == BATCH_MESSAGES_MAX.get() {
                         self.send_raft_batch(to, std::mem::take(messages));
@@ -72,13 +72,13 @@ impl Outbox {
                 send => {
                     // Send the pending batch first, so that the messages to a store stay in order.
                     if let Send::Raft { to, .. } | Send::Confirm { to, .. } | Send::Removed { to, .. } = send {
-                        self.send_raft_batch(to, shared.remove(&to).unwrap_or_default());
+                        self.send_raft_batch(to, batches.remove(&to).unwrap_or_default());
                     }
                     self.send(send);
                 }
             }
         }
-        shared.into_iter().for_each(|(to, messages)| self.send_raft_batch(to, messages));
+        batches.into_iter().for_each(|(to, messages)| self.send_raft_batch(to, messages));
     }
 
     fn send_raft_batch(&self, to: StoreId, mut messages: Vec<RaftMessage>) {
@@ -112,7 +112,7 @@ impl Outbox {
                 self.log_elections();
             }
             Send::ShardHeartbeats(heartbeats) => drop(self.heartbeats.try_send(heartbeats)),
-            Send::CheckMembership(asks) => drop(self.queries.try_send(ProphetQuery::Membership(asks))),
+            Send::CheckMembership(queries) => drop(self.queries.try_send(ProphetQuery::Membership(queries))),
             Send::RequestSplitIds { shard, replicas } => {
                 drop(self.queries.try_send(ProphetQuery::SplitIds { shard, replicas }))
             }

@@ -28,23 +28,23 @@ pub(super) fn spawn_merge(
     right: FrozenShard,
     confirm_only: bool,
 ) {
-    let own = context.clone();
+    let task_context = context.clone();
     let store = store.clone();
     let mut via = key_before(start);
-    let stamped = context.env.now();
+    let started_at = context.env.now();
     context.env.spawn("merge a shard", async move {
         buggify!(SplitsAndMerges, "merge-late");
-        let answer = loop {
+        let response = loop {
             let mut op = RangeOp::Absorb { via, right: right.clone(), confirm_only }.into();
-            deduct_wait(&mut op, own.env.now().since(stamped));
-            match own.router.send(op).await {
+            deduct_wait(&mut op, task_context.env.now().since(started_at));
+            match task_context.router.send(op).await {
                 Ok(OpResult::Range(RangeReply::Next(further))) => via = further,
-                Ok(OpResult::Range(answer)) => break Some(answer),
+                Ok(OpResult::Range(response)) => break Some(response),
                 Ok(_) | Err(_) => break None,
             }
         };
-        buggify!(SplitsAndMerges, "merge-answer-late", answer);
-        store.send(Input::AbsorbResponse { shard, response: answer.map(Box::new) });
+        buggify!(SplitsAndMerges, "merge-answer-late", response);
+        store.send(Input::AbsorbResponse { shard, response: response.map(Box::new) });
     });
 }
 

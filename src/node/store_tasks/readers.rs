@@ -64,22 +64,22 @@ impl ReaderPool {
 
     /// Runs `job` in a new task, and sends its result to the store.
     pub fn begin(&self, job: Box<ReadJob>) {
-        let own = self.clone();
+        let pool = self.clone();
         let queued = self.context.env.now();
         self.context.env.spawn("read cold rows", async move {
-            let env = &own.context.env;
-            let lane = job.queue;
-            let _place = own.lane_permits(lane).acquire().await;
-            match lane {
+            let env = &pool.context.env;
+            let queue = job.queue;
+            let _permit = pool.queue_permits(queue).acquire().await;
+            match queue {
                 ReadQueue::Requests | ReadQueue::Entries => buggify!(Overload, "cold-read-late"),
                 ReadQueue::Bulk => buggify!(Snapshots, "snapshot-read-late"),
             }
             let began = env.now();
-            let client_jobs = own.client_jobs.load(Ordering::Relaxed);
-            let result = own.offload(lane, move || job.run(began.since(queued))).await;
-            own.store.send_reliably(Input::Read(result)).await;
-            if lane == ReadQueue::Bulk && own.client_jobs.load(Ordering::Relaxed) > client_jobs {
-                let _all_places = own.bulk_permits.try_acquire_many(own.bulk_permits.available_permits() as u32);
+            let client_jobs = pool.client_jobs.load(Ordering::Relaxed);
+            let result = pool.offload(queue, move || job.run(began.since(queued))).await;
+            pool.store.send_reliably(Input::Read(result)).await;
+            if queue == ReadQueue::Bulk && pool.client_jobs.load(Ordering::Relaxed) > client_jobs {
+                let _all_permits = pool.bulk_permits.try_acquire_many(pool.bulk_permits.available_permits() as u32);
                 env.sleep(env.now().since(began).min(BULK_PAUSE_MAX)).await;
             }
         });
@@ -92,21 +92,21 @@ impl ReaderPool {
         until: Instant,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let _places = (self.scan_permits.acquire().await, self.request_permits.acquire().await);
+        let _permits = (self.scan_permits.acquire().await, self.request_permits.acquire().await);
         if self.context.env.now() >= until { None } else { Some(self.offload(ReadQueue::Requests, read).await) }
     }
 
-    fn lane_permits(&self, lane: ReadQueue) -> &Semaphore {
-        match lane {
+    fn queue_permits(&self, queue: ReadQueue) -> &Semaphore {
+        match queue {
             ReadQueue::Requests => &self.request_permits,
             ReadQueue::Entries => &self.entry_permits,
             ReadQueue::Bulk => &self.bulk_permits,
         }
     }
 
-    async fn offload<T: Send + 'static>(&self, lane: ReadQueue, read: impl FnOnce() -> T + Send + 'static) -> T {
-        self.client_jobs.fetch_add(u64::from(lane != ReadQueue::Bulk), Ordering::Relaxed);
-        let _underway = self.watchdog.begin_turn();
+    async fn offload<T: Send + 'static>(&self, queue: ReadQueue, read: impl FnOnce() -> T + Send + 'static) -> T {
+        self.client_jobs.fetch_add(u64::from(queue != ReadQueue::Bulk), Ordering::Relaxed);
+        let _guard = self.watchdog.begin_turn();
         let result = self.context.env.offload_to(BlockingPool::Reads, read).await;
         if self.context.engine.take_has_new_corruption() {
             self.disk_state.begin_repair();

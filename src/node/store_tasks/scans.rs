@@ -70,28 +70,28 @@ impl ScanRunner {
     /// Starts `scan` in a new task, which either responds to it or hands it back to the store. Rejects the scan if too
     /// many are pending.
     pub fn begin(&self, scan: Box<DetachedScan>) {
-        let Ok(place) = self.pending_permits.clone().try_acquire_owned() else {
+        let Ok(permit) = self.pending_permits.clone().try_acquire_owned() else {
             return self.refuse(scan.ticket, Refusal::overloaded("too many scans are queued in this store".into()));
         };
         let scans = self.clone();
         let until = self.context.env.now() + scan.request.timeout;
         self.context.env.spawn("scan", async move {
-            scans.run(*scan, until, place).await;
+            scans.run(*scan, until, permit).await;
         });
     }
 
     /// Reads the scan's page on the current thread. Returns [`ScanResult::Cold`] if its rows are not cached.
     async fn read_cached(&self, scan: &DetachedScan) -> ScanResult {
-        let underway = self.watchdog.begin_turn();
+        let guard = self.watchdog.begin_turn();
         let scanned_before = rows_scanned();
         let page = scan.read(BlockingMode::NonBlocking);
         let rows_scanned = rows_scanned() - scanned_before;
-        drop(underway);
+        drop(guard);
         self.context.env.compute(CpuWork { rows_scanned, ..CpuWork::default() }).await;
         page
     }
 
-    async fn run(&self, mut scan: DetachedScan, until: Instant, _place: OwnedSemaphorePermit) {
+    async fn run(&self, mut scan: DetachedScan, until: Instant, _permit: OwnedSemaphorePermit) {
         let ScanRunner { context, store, disk_state, readers, .. } = self;
         let ticket = scan.ticket;
         let mut running = self.running_permits.acquire().await;

@@ -65,8 +65,8 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     let scans =
         ScanRunner::new(context.clone(), mailbox.clone(), disk_state.clone(), readers.clone(), config.requests_max);
     let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
-    if let Some(mark) = corruption_marker.filter(CorruptionMarker::needs_witnesses) {
-        store.avoid_corrupt_pages(mark.shards(), mark.witness_radius());
+    if let Some(marker) = corruption_marker.filter(CorruptionMarker::needs_witnesses) {
+        store.avoid_corrupt_pages(marker.shards(), marker.witness_radius());
     } else {
         // Use reader threads only if no replica has become a witness, which stops applying entries to avoid a corrupt
         // page. A prefetch also reads neighbouring shards' rows, so it could hit that page.
@@ -79,7 +79,7 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     store.record_store_names(context.address_book().stores.values());
     let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEAT_QUEUE_LEN);
     let (heartbeats, heartbeat_inbox) = mpsc::channel(HEARTBEAT_QUEUE_LEN);
-    let (queries, ask_inbox) = mpsc::channel(QUERY_QUEUE_LEN);
+    let (queries, query_inbox) = mpsc::channel(QUERY_QUEUE_LEN);
     transactions.set_incarnation(incarnation);
     context.router.set_store(id, cluster);
     let mut outbox = Outbox {
@@ -99,7 +99,7 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     let mut inbox = mailbox.open(&context.config);
     context.spawn("store heartbeats", client.clone().send_store_heartbeats(stats_inbox));
     context.spawn("shard heartbeats", client.clone().send_shard_heartbeats(heartbeat_inbox));
-    context.env.spawn("ask Prophet", client.clone().send_queries(ask_inbox));
+    context.env.spawn("ask Prophet", client.clone().send_queries(query_inbox));
     context.spawn("watch disk space", client.clone().watch_disk_space());
     context.spawn("users", client.users.clone().run());
     context.spawn("repair values", repair::run(context.clone(), disk_state.clone(), mailbox.clone()));

@@ -111,7 +111,7 @@ impl PolicySync {
     /// Fetches the policy from Prophet, and puts its users into effect. Returns `false` if Prophet does not respond or
     /// sends an outdated policy.
     pub async fn refresh(&self) -> Result<bool, NodeError> {
-        let _question = self.fetch_lock.lock().await;
+        let _guard = self.fetch_lock.lock().await;
         let known = self.access.users().map(|users| User::hash_all(&users));
         let stamp = self.policy().map_or(0, |policy| policy.stamp);
         let request = ProphetRequest::Policy { known: stamp };

@@ -55,7 +55,7 @@ fn delay_start<'a, T: 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<'a, T> 
 }
 
 fn delay_response<'a, T: Send + 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<'a, T> {
-    call.then(|answer| yield_after(pause, answer)).boxed()
+    call.then(|response| yield_after(pause, response)).boxed()
 }
 
 fn lose_response<'a, T: 'a>(call: Pending<'a, T>) -> Pending<'a, T> {

@@ -73,7 +73,7 @@ impl Host for NodeHost {
             .find(ReadinessCheck::fails)
             .and_then(|check| check.problem)
         {
-            Some(trouble) => Err(Error::unavailable(trouble)),
+            Some(problem) => Err(Error::unavailable(problem)),
             None => Ok(()),
         };
         self.gateway.readiness(false).map(to_result).boxed()

@@ -110,9 +110,9 @@ async fn supervise(gateway: &Gateway, layer: &Layer) {
 }
 
 /// Serves etcd clients until the node stops.
-async fn serve_clients(gateway: Gateway, port: Port, owner: &PortContext, layer: Arc<Layer>) {
+async fn serve_clients(gateway: Gateway, port: Port, port_context: &PortContext, layer: Arc<Layer>) {
     gateway.env.spawn("prepare the etcd layer", resume_leases(gateway.clone(), layer.clone()));
-    port.serve_grpc(owner, move |client| {
+    port.serve_grpc(port_context, move |client| {
         let peer = Client::new(gateway.for_client(client.address), client.common_name);
         Arc::new(Handler(Arc::new(Connection::new(layer.clone(), Box::new(peer)))))
     })

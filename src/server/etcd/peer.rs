@@ -47,13 +47,13 @@ impl EtcdCaller {
     /// Refreshes the permissions of a user who is restricted to key prefixes. Returns false if the user has lost access
     /// to any key, because a stream may still be watching it.
     fn refresh_grants(&self) -> bool {
-        let Some(limited) = &self.restricted_user else { return true };
-        let Caller::User(now) = self.gateway.current_caller() else { return false };
-        let mut known = lock(limited);
-        if !Arc::ptr_eq(&now, &known) && !now.covers_keys_of(&known) {
+        let Some(restricted) = &self.restricted_user else { return true };
+        let Caller::User(current) = self.gateway.current_caller() else { return false };
+        let mut known = lock(restricted);
+        if !Arc::ptr_eq(&current, &known) && !current.covers_keys_of(&known) {
             return false;
         }
-        *known = now;
+        *known = current;
         true
     }
 }
@@ -102,7 +102,7 @@ impl Peer for Client {
                 Caller::Anonymous | Caller::User(_) => {
                     Ok(Box::new(EtcdCaller::new(gateway)) as Box<dyn matrixkv_etcd::Caller>)
                 }
-                Caller::NotReady(why) => Err(Status::unavailable(format_args!("this node is starting: {why}"))),
+                Caller::NotReady(reason) => Err(Status::unavailable(format_args!("this node is starting: {reason}"))),
                 Caller::Unauthenticated(_) if login.is_some() => {
                     gateway.on_failed_login().await;
                     Err(Status::INVALID_TOKEN)

@@ -41,23 +41,23 @@ impl Storage for NodeHost {
         )
     }
 
-    fn get_stale(&self, key: Bytes, recency: Freshness) -> Pending<'_, StaleRead<Option<Bytes>>> {
+    fn get_stale(&self, key: Bytes, freshness: Freshness) -> Pending<'_, StaleRead<Option<Bytes>>> {
         let get = async move {
             let StaleRead { rows, as_of } =
-                self.router.send_recent(RequestOrigin::default(), Op::get(key), recency).await?;
+                self.router.send_recent(RequestOrigin::default(), Op::get(key), freshness).await?;
             Ok(StaleRead { rows: expect_found(rows)?.map(|found| found.value), as_of })
         };
         faults::inject_read_faults::<_>(get.map_err(to_layer_error).boxed())
     }
 
-    fn scan_stale(&self, scan: Scan, recency: Freshness) -> Pending<'_, StaleRead<RowPage>> {
+    fn scan_stale(&self, scan: Scan, freshness: Freshness) -> Pending<'_, StaleRead<RowPage>> {
         let Scan { range, detail, rows_max, bytes_max, queue } = scan;
         let scan = async move {
             // A scan across several shards is only as fresh as its stalest shard.
             let oldest = &Mutex::new(None);
             let page = move |range, rows_max, bytes_max| async move {
                 let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_part: false };
-                let StaleRead { rows, as_of } = self.router.send_recent(origin(queue), op, recency).await?;
+                let StaleRead { rows, as_of } = self.router.send_recent(origin(queue), op, freshness).await?;
                 let OpResult::Rows { rows, next } = rows else { return Err(Error::unexpected_reply("a scan")) };
                 let mut oldest = lock(oldest);
                 *oldest = oldest.take().into_iter().chain(as_of).min();
@@ -89,7 +89,7 @@ impl Storage for NodeHost {
         faults::inject_write_faults::<_>(self, move |host| {
             host.gateway
                 .transact_for_etcd(program, space == SpacePolicy::Reserve)
-                .map(|ran| ran.map_err(to_layer_error))
+                .map(|result| result.map_err(to_layer_error))
                 .boxed()
         })
     }

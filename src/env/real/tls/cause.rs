@@ -48,7 +48,7 @@ pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
 
 /// Explains why the peer rejected our certificate. Returns `None` if `alert` is not about a certificate.
 fn describe_alert(alert: AlertDescription) -> Option<String> {
-    let why = match alert {
+    let reason = match alert {
         AlertDescription::CertificateRequired | AlertDescription::NoCertificate => return Some(NO_CERTIFICATE.into()),
         AlertDescription::CertificateExpired => "has expired or is not valid yet",
         AlertDescription::UnknownCA | AlertDescription::DecryptError => UNKNOWN_AUTHORITY,
@@ -57,7 +57,7 @@ fn describe_alert(alert: AlertDescription) -> Option<String> {
         AlertDescription::CertificateUnknown => "is not valid; the log of the other side has the reason",
         _ => return None,
     };
-    Some(format!("the other side refuses the TLS certificate of this side, which {why}"))
+    Some(format!("the other side refuses the TLS certificate of this side, which {reason}"))
 }
 
 /// Describes a TLS failure. Returns `None` if `error` comes from the underlying connection instead.

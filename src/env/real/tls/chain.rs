@@ -81,8 +81,8 @@ impl Authorities {
         let path = parsed.verify_for_usage(algorithms, &self.roots.roots, intermediates, now, usage, None, None)?;
         let roots = self.certificates.iter().zip(&self.roots.roots).filter(|(_, root)| *root == path.anchor());
         let root = roots.filter_map(|(certificate, _)| expiry_of(certificate)).max();
-        let ends = path.intermediate_certificates().filter_map(|certificate| expiry_of(&certificate.der()));
-        ends.chain(expiry_of(first)).chain(root).min().ok_or(webpki::Error::BadDerTime)
+        let expiries = path.intermediate_certificates().filter_map(|certificate| expiry_of(&certificate.der()));
+        expiries.chain(expiry_of(first)).chain(root).min().ok_or(webpki::Error::BadDerTime)
     }
 }
 
@@ -135,7 +135,7 @@ impl ClientCertVerifier for Authorities {
         let verified = self.client_verifier.verify_client_cert(certificate, intermediates, now)?;
         // Require `serverAuth` explicitly. A certificate without an extended key usage is valid for every usage, which
         // is normal for an intermediate CA, but would let any such client act as a node.
-        let names_usage = matches!(
+        let has_server_auth = matches!(
             first_error(certificate, now, KeyUsage::required(SERVER_AUTH)),
             Some(webpki::Error::UnknownIssuer)
         );
@@ -144,7 +144,7 @@ impl ClientCertVerifier for Authorities {
         let may_serve = EndEntityCert::try_from(certificate).is_ok_and(|parsed| {
             parsed.verify_for_usage(algorithms, &self.roots.roots, intermediates, now, usage, None, None).is_ok()
         });
-        if names_usage && may_serve { Ok(verified) } else { Err(CertificateError::InvalidPurpose.into()) }
+        if has_server_auth && may_serve { Ok(verified) } else { Err(CertificateError::InvalidPurpose.into()) }
     }
 
     fn verify_tls12_signature(

@@ -169,8 +169,8 @@ impl Tls {
         clients_need_certificate: bool,
         hosts: Option<Arc<[String]>>,
     ) -> Result<Tls, String> {
-        let present = TlsState::read(&source, clients_need_certificate, hosts.as_deref())?;
-        let state = Arc::new(RwLock::new(present));
+        let current = TlsState::read(&source, clients_need_certificate, hosts.as_deref())?;
+        let state = Arc::new(RwLock::new(current));
         Ok(Tls { source: Arc::new(source), clients_need_certificate, accepts_self_signed: false, hosts, state })
     }
 
@@ -191,14 +191,14 @@ impl Tls {
 
     /// Reloads the certificates whenever their files change, and logs an error when one expires. Never returns.
     pub async fn run_reload_loop(self) {
-        let mut reported_end = None;
+        let mut reported_expiry = None;
         loop {
             tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
             self.reload_if_changed();
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-            if let Some(end) = self.expires_at().filter(|end| *end < now && reported_end != Some(*end)) {
-                reported_end = Some(end);
-                let date = cause::format_date(end);
+            if let Some(expiry) = self.expires_at().filter(|expiry| *expiry < now && reported_expiry != Some(*expiry)) {
+                reported_expiry = Some(expiry);
+                let date = cause::format_date(expiry);
                 log::error!("a certificate of this node's chain has expired at {date}: replace its file");
             }
         }
@@ -207,14 +207,14 @@ impl Tls {
     fn reload_if_changed(&self) {
         let clock_moved = self.state().read_at.elapsed().unwrap_or_else(|back| back.duration());
         let is_due = self.source.issuer.is_some() && clock_moved >= RENEW_AFTER;
-        if !is_due && changed(&self.source.files) == self.state().file_stamps {
+        if !is_due && stat_files(&self.source.files) == self.state().file_stamps {
             return;
         }
         match self.reload() {
             Ok(mut new) => {
-                let mut present = self.state.write().expect("lock poisoned");
-                Arc::make_mut(&mut new.client_config).alpn_protocols.clone_from(&present.client_config.alpn_protocols);
-                *present = new;
+                let mut current = self.state.write().expect("lock poisoned");
+                Arc::make_mut(&mut new.client_config).alpn_protocols.clone_from(&current.client_config.alpn_protocols);
+                *current = new;
                 log::info!(ca = %self.source.files.ca.display(), "new connections use the new certificate");
             }
             // The files may be partly written or not valid yet, so the next check tries again.
@@ -227,8 +227,8 @@ impl Tls {
         if self.accepts_self_signed {
             new.accept_self_signed();
         }
-        let lost = new.uncovered_hosts.iter().find(|host| !self.state().uncovered_hosts.contains(host));
-        lost.map(|host| self.uncovered_host_message(host)).map_or(Ok(new), Err)
+        let newly_uncovered = new.uncovered_hosts.iter().find(|host| !self.state().uncovered_hosts.contains(host));
+        newly_uncovered.map(|host| self.uncovered_host_message(host)).map_or(Ok(new), Err)
     }
 
     /// Returns the message for a certificate that does not cover `host`.
@@ -252,8 +252,8 @@ impl Tls {
             self.reload_if_changed();
         }
         let host = host_of(address);
-        let unfit = |_| io::Error::other(format!("{host:?} is not a valid TLS server name"));
-        let name = ServerName::try_from(host.to_owned()).map_err(unfit)?;
+        let invalid_name = |_| io::Error::other(format!("{host:?} is not a valid TLS server name"));
+        let name = ServerName::try_from(host.to_owned()).map_err(invalid_name)?;
         let connector = TlsConnector::from(self.state().client_config.clone());
         Ok(connector.connect(name, tcp).await.map_err(cause::handshake_error)?.into())
     }
@@ -266,8 +266,8 @@ impl Tls {
     /// Starts the server handshake on `tcp`. If the port accepts any client certificate, also returns the verifier,
     /// which can later tell whether the certificate was valid.
     pub(super) fn accept(&self, callers: CallerKind, tcp: Tcp) -> (Accept<Tcp>, Option<Arc<OptionalCertVerifier>>) {
-        let present = self.state();
-        let serve = present.server_configs.as_ref().expect("a TLS listener has a certificate");
+        let current = self.state();
+        let serve = current.server_configs.as_ref().expect("a TLS listener has a certificate");
         let config = match callers {
             CallerKind::Nodes => &serve.for_nodes,
             CallerKind::Clients => &serve.for_clients,
@@ -277,8 +277,8 @@ impl Tls {
             return (TlsAcceptor::from(config.clone()).accept(tcp), None);
         }
         // Create a verifier per connection, since rustls does not tell a verifier which connection it is checking.
-        let verifier = OptionalCertVerifier::new(present.authorities.clone());
-        let mut optional = server_config(&present.authorities, verifier.clone(), config.cert_resolver.clone());
+        let verifier = OptionalCertVerifier::new(current.authorities.clone());
+        let mut optional = server_config(&current.authorities, verifier.clone(), config.cert_resolver.clone());
         optional.alpn_protocols.clone_from(&config.alpn_protocols);
         (TlsAcceptor::from(Arc::new(optional)).accept(tcp), Some(verifier))
     }
@@ -309,7 +309,7 @@ impl CertificateSource {
     }
 }
 
-fn changed(files: &TlsFiles) -> Vec<Option<FileStamp>> {
+fn stat_files(files: &TlsFiles) -> Vec<Option<FileStamp>> {
     let stamp = |data: fs::Metadata| FileStamp {
         inode: data.ino(),
         bytes: data.len(),
@@ -332,7 +332,7 @@ impl TlsState {
         hosts: Option<&[String]>,
     ) -> Result<TlsState, String> {
         let files = &source.files;
-        let file_stamps = changed(files);
+        let file_stamps = stat_files(files);
         let read_at = SystemTime::now();
         let authorities = Arc::new(Authorities::read(&files.ca)?);
         let dial = ClientConfig::builder_with_provider(authorities.provider.clone())
@@ -353,10 +353,10 @@ impl TlsState {
         };
         let (cert, key_path) = source.paths();
         let expires_at =
-            hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|why| with_path(cert, why))?;
+            hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|reason| with_path(cert, reason))?;
         let uncovered_hosts =
             hosts.into_iter().flatten().filter(|host| !is_valid_for_host(&chain[0], host)).cloned().collect();
-        let of_pair = |error: Error| match error {
+        let describe_pair_error = |error: Error| match error {
             Error::InconsistentKeys(_) => with_path(cert, format!("the key {} does not fit it", key_path.display())),
             Error::InvalidCertificate(error) => {
                 with_path(cert, format!("the certificate {}", cause::describe_certificate_error(&error)))
@@ -364,8 +364,8 @@ impl TlsState {
             other => with_path(key_path, other),
         };
         let client_config =
-            without_resumption(dial.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(of_pair)?);
-        let own = CertifiedKey::from_der(chain, key, &authorities.provider).map_err(of_pair)?;
+            without_resumption(dial.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(describe_pair_error)?);
+        let own = CertifiedKey::from_der(chain, key, &authorities.provider).map_err(describe_pair_error)?;
         let own = Arc::new(SingleCertAndKey::from(own));
         let serve =
             |verifier: Arc<dyn ClientCertVerifier>| Arc::new(server_config(&authorities, verifier, own.clone()));
@@ -424,6 +424,6 @@ impl TlsFiles {
 impl Authorities {
     /// Reads the CA certificates from a PEM file. An error includes the path.
     pub fn read(path: &Path) -> Result<Authorities, String> {
-        Authorities::new(certificates(path)?).map_err(|why| with_path(path, why))
+        Authorities::new(certificates(path)?).map_err(|reason| with_path(path, reason))
     }
 }

@@ -25,9 +25,9 @@ pub(super) struct SelfSignedVerifier {
 
 impl SelfSignedVerifier {
     pub fn new(authorities: Arc<Authorities>) -> SelfSignedVerifier {
-        let usual =
+        let builder =
             WebPkiServerVerifier::builder_with_provider(authorities.roots.clone(), authorities.provider.clone());
-        SelfSignedVerifier { authorities, standard_verifier: usual.build().expect("there is at least one authority") }
+        SelfSignedVerifier { authorities, standard_verifier: builder.build().expect("there is at least one authority") }
     }
 }
 
@@ -51,7 +51,7 @@ impl ServerCertVerifier for SelfSignedVerifier {
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
-            verdict => verdict,
+            result => result,
         }
     }
 
