@@ -3,9 +3,9 @@
 //!
 //! # Example: a put on three stores
 //!
-//! A [`store::Store`] holds all replicas of one node. Its caller, the *driver*, repeats a *turn*: it passes inputs to
-//! `step`, lets `ready` fill one write batch for all shards, commits that batch, and calls `advance`. Here a client
-//! puts the key `k`, whose shard has its leader on store A and followers on B and C.
+//! A [`store::Store`] holds all replicas of one node. Its caller, the *driver*, repeats a *ready cycle*: it passes
+//! inputs to `step`, lets `ready` fill one write batch for all shards, commits that batch, and calls `advance`. Here a
+//! client puts the key `k`, whose shard has its leader on store A and followers on B and C.
 //!
 //! ```text
 //! A:     step(request) -> ready: append entry -> send appends -> commit, sync
@@ -20,10 +20,10 @@
 //!    packs its queued commands into a log entry, and adds the entry to the batch. The appends for B and C are returned
 //!    in `send_before_commit` of the [`store::StoreReady`], so all three disks can write in parallel.
 //! 3. **Commit the batch.** [`engine::Engine::stage`] adds the batch to the write-ahead log and the memtable, and
-//!    [`store::Store::advance_staged`] ends the turn. The store keeps working while [`engine::Engine::sync`] runs. A
-//!    counts itself towards the quorum only after [`store::Store::synced`]. A batch that cannot be staged, such as one
-//!    with a vote, takes [`engine::Engine::commit`] and [`store::Store::advance`] instead.
-//! 4. **Replicate.** B and C pass the append to `step`, and write the entry in a turn of their own. Their
+//!    [`store::Store::advance_staged`] ends the ready cycle. The store keeps working while [`engine::Engine::sync`]
+//!    runs. A counts itself towards the quorum only after [`store::Store::synced`]. A batch that cannot be staged, such
+//!    as one with a vote, takes [`engine::Engine::commit`] and [`store::Store::advance`] instead.
+//! 4. **Replicate.** B and C pass the append to `step`, and write the entry in a ready cycle of their own. Their
 //!    acknowledgements are in `send_after_commit`, which the driver holds back until the batch is durable.
 //! 5. **Apply.** A passes the acknowledgements to `step`. Once two of the three stores have the entry, it is committed,
 //!    and the next `ready` applies its command to the [`shard::KvMachine`]. The machine checks the epoch again, since a

@@ -20,8 +20,8 @@ use crate::{
 
 /// Keys longer than this many bytes are not sampled.
 const KEY_BYTES_MAX: usize = 4 << 10;
-/// Samples are reported once the request rate reaches `split-load` divided by this value. The threshold is lower than
-/// `split-load` because a shard's requests may be spread over its replicas.
+/// A store reports its key samples to Prophet once its request rate reaches the `split-load` setting divided by this
+/// value. The threshold is lower than `split-load` because a shard's requests may be spread over several stores.
 const REPORT_LOAD_DIVISOR: u64 = 16;
 
 /// Measures the load on a store since its last report to Prophet: counts requests, samples keys and finds idle shards.
@@ -58,14 +58,14 @@ impl LoadMeter {
     /// Counts a request that this store serves, and occasionally samples its key.
     #[inline]
     pub fn count(&mut self, shard: ShardId, op: &Op) {
-        let is_of_a_key = match op {
+        let counts_as_load = match op {
             Op::Read(_) | Op::Write(_) | Op::Scan { .. } => true,
             Op::Txn(op) => !op.finishes_txn(),
             Op::Range(op) => matches!(**op, RangeOp::List { .. }),
             Op::Export { .. } | Op::Split { .. } => false,
         };
-        self.requests += u64::from(is_of_a_key);
-        if is_of_a_key && self.requests >= self.next_sample {
+        self.requests += u64::from(counts_as_load);
+        if counts_as_load && self.requests >= self.next_sample {
             self.sample(shard, op);
         }
     }
@@ -121,8 +121,8 @@ impl LoadMeter {
             let since = unchanged.map_or(cx.now, |period| period.since);
             let is_pinned = machine.is_pinned();
             planted!(MergePinned, let is_pinned = false);
-            let stays = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
-            if replica.is_leader() && !stays && !machine.has_pending_range_work() && cx.now.since(since) >= merge_after
+            let is_unmergeable = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
+            if replica.is_leader() && !is_unmergeable && !machine.has_pending_range_work() && cx.now.since(since) >= merge_after
             {
                 idle.push((replica.shard, machine.shard().epoch.version));
             }
@@ -142,7 +142,7 @@ impl LoadMeter {
 /// and split the shard between the hot key and its primary locks.
 fn client_key(op: &Op) -> Option<&[u8]> {
     let Op::Txn(txn) = op else { return Some(op.key()) };
-    let primary = if let TxnOp::Lock(take) = &**txn { Some(&take.owner.primary) } else { None };
+    let primary = if let TxnOp::Lock(lock) = &**txn { Some(&lock.owner.primary) } else { None };
     txn.keys().filter(|key| Some(*key) != primary).min().map(|key| &key[..])
 }
 
@@ -157,7 +157,8 @@ mod tests {
     #[test]
     fn samples_first_client_key_not_primary_lock() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        // The primary lock of a long key contains only a prefix of that key, and so sorts before it.
+        // A primary lock's key is derived from the client's key. For a long key it contains only a prefix, and so sorts
+        // before the client's key.
         let owner = LockOwner { id, primary: "cou!txn.1.1.1".into() };
         let lock = |keys: &[Bytes]| {
             let keys = keys.iter().map(|key| (key.clone(), KeyUse::UPDATE)).collect();

@@ -1,5 +1,4 @@
-//! Limits the background work of one turn, so that a large replica does not stall the store. The work that fits into
-//! one turn's budget is called a *slice*.
+//! Limits the background work of one ready cycle, so that a large replica does not stall the store.
 
 use crate::{
     engine::{Batch, EngineError, Table},
@@ -7,19 +6,19 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The maximum number of rows that a background task processes in one turn.
-pub(super) const SLICE_ROWS: Threshold<usize> = threshold!("slice-rows", 2048);
+/// The maximum number of rows that a background task processes in one ready cycle.
+pub(super) const BUDGET_ROWS: Threshold<usize> = threshold!("slice-rows", 2048);
 
-/// The bytes and rows that a background task may still process in this turn.
+/// The bytes and rows that a background task may still process in this ready cycle.
 pub struct Budget {
     bytes: u64,
     rows: usize,
 }
 
 impl Budget {
-    /// Creates a budget of `bytes` bytes and [`SLICE_ROWS`] rows.
+    /// Creates a budget of `bytes` bytes and [`BUDGET_ROWS`] rows.
     pub fn with_bytes(bytes: u64) -> Budget {
-        Budget { bytes, rows: SLICE_ROWS.get() }
+        Budget { bytes, rows: BUDGET_ROWS.get() }
     }
 
     /// Charges one row of `bytes` bytes. The last row may exceed the budget.
@@ -37,7 +36,7 @@ impl Budget {
         self.rows
     }
 
-    /// Returns whether the budget is exhausted, so that the remaining work must wait for another turn.
+    /// Returns whether the budget is exhausted, so that the remaining work must wait for another ready cycle.
     pub fn is_exhausted(&self) -> bool {
         self.bytes == 0 || self.rows == 0
     }
@@ -75,9 +74,10 @@ pub(super) fn delete_within_budget(
 ) -> Result<Option<Vec<u8>>, EngineError> {
     planted!(SweepNeedsValue, batch.scan_previews(table, start, end)?.try_for_each(|row| row.map(drop))?);
     let lengths = batch.scan_previews(table, start, end)?.map(|row| match row {
-        // Even this scan reads the value of a locked row, which may be corrupt. Delete the row anyway.
+        // This scan normally skips long values, but it reads the value of a locked row, which may be corrupt. Delete
+        // such a row anyway.
         Err(EngineError::CorruptValue(key)) => Ok((key.into(), 0)),
-        row => row.map(|(key, glimpse)| (key, glimpse.bytes())),
+        row => row.map(|(key, preview)| (key, preview.bytes())),
     });
     let (rows, rest) = read_within_budget(lengths, |bytes| *bytes, budget)?;
     rows.into_iter().for_each(|(key, _)| batch.delete(table, key));

@@ -1,4 +1,4 @@
-//! Carries the messages with which raft groups confirm leadership for linearizable reads. Each turn batches the
+//! Carries the messages with which raft groups confirm leadership for linearizable reads. Each ready cycle batches the
 //! confirmations of all shards into one message per destination store.
 
 use std::collections::BTreeMap;
@@ -10,10 +10,11 @@ use crate::{
     wire::{ConfirmStep, Confirmation},
 };
 
-/// The maximum number of confirmations per message, chosen so that a message fits the smallest frame size.
+/// The maximum number of read confirmations (leadership checks for linearizable reads) per message, chosen so that a
+/// message fits the smallest frame size.
 const CONFIRMATIONS_PER_MESSAGE: Threshold<usize> = threshold!("confirmations", 512);
 
-/// The read confirmations that the next turn processes or sends.
+/// The leadership confirmations for linearizable reads that the next ready cycle processes or sends.
 #[derive(Default)]
 pub(super) struct Confirmations {
     incoming: Vec<(StoreId, Confirmation)>,
@@ -27,8 +28,8 @@ impl Confirmations {
 }
 
 impl Store {
-    /// Queues the read confirmations from `store` for the next turn, which must check for expired keys before it
-    /// processes them.
+    /// Queues the messages from `store` that confirm leadership for linearizable reads. They wait for the next ready
+    /// cycle, which first proposes the removal of expired keys, so that no confirmed read returns such a key.
     pub(super) fn queue_confirmations(&mut self, store: StoreId, confirmations: Vec<Confirmation>) {
         self.record_contact(store);
         for Confirmation { shard, .. } in &confirmations {
@@ -62,8 +63,8 @@ impl Store {
         }
     }
 
-    /// Sends the queued confirmations. Call this after the turn's appends, so that a follower has the entries up to a
-    /// read index by the time it receives that index.
+    /// Sends the queued confirmations. Call this after the ready cycle's appends, so that a follower has the entries up
+    /// to a read index by the time it receives that index.
     pub(super) fn send_confirmations(&mut self) {
         for (to, mut confirmations) in std::mem::take(&mut self.peers.confirmations.outgoing) {
             while !confirmations.is_empty() {

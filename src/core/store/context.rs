@@ -25,9 +25,9 @@ pub struct Context {
     pub keys: KeySpace,
     pub waiting: PendingDataRequests,
     pub tokens: Tokens,
-    /// Messages and trace events produced since the last turn, in order.
+    /// Messages and trace events produced since the last ready cycle, in order.
     pub out: StoreReady,
-    /// Shards whose raft group may have work in the next turn.
+    /// Shards whose raft group may have work in the next ready cycle.
     pub dirty_shards: BTreeSet<ShardId>,
 }
 

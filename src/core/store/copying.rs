@@ -11,7 +11,8 @@ use crate::{
 /// How long a store counts as serving clients after it last received a request or applied a write.
 const CLIENT_ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
-/// The state that lets the driver pause background copying in favour of client requests.
+/// Lets the driver pause background row I/O (writing incoming snapshots and deleting garbage) in favour of client
+/// requests.
 #[derive(Default)]
 pub struct CopyPacer {
     is_paused: bool,
@@ -30,7 +31,7 @@ impl CopyPacer {
     }
 }
 
-/// Whether the store must wait for the sync of a batch that contains background copying.
+/// Whether the store must wait for the sync of a batch that writes snapshot rows or deletes garbage.
 #[derive(Clone, Copy, PartialEq)]
 pub enum SyncMode {
     /// The store keeps working during the sync. Only acknowledgements wait, and after a crash the work is redone.
@@ -41,10 +42,10 @@ pub enum SyncMode {
 
 impl Store {
     pub(super) fn has_rows_to_copy(&self) -> bool {
-        let is_free = |slice| !self.jobs.readers.is_prefetching(slice);
-        self.may_sweep() && is_free(BackgroundWork::Garbage)
+        let is_free = |kind| !self.jobs.readers.is_prefetching(kind);
+        self.can_sweep_garbage() && is_free(BackgroundWork::Garbage)
             || self.jobs.incoming_snapshots.has_rows_to_copy()
-            || self.jobs.incoming_snapshots.has_stale_rows() && is_free(BackgroundWork::StaleStages)
+            || self.jobs.incoming_snapshots.has_stale_rows() && is_free(BackgroundWork::StaleStagedRows)
             || !self.replicas.in_state(StateKind::Installing).is_empty() && is_free(BackgroundWork::Installations)
     }
 
@@ -52,11 +53,12 @@ impl Store {
     /// back.
     pub fn pause_copying(&mut self, is_paused: bool) -> bool {
         self.jobs.copy_pacer.is_paused = is_paused;
-        self.continue_sweeping();
-        is_paused && (self.has_rows_to_copy() || self.jobs.is_sweep_due)
+        self.continue_tombstone_sweeps();
+        is_paused && (self.has_rows_to_copy() || self.jobs.is_tombstone_sweep_due)
     }
 
-    /// Returns whether the next turn will do background copying while clients are using this store.
+    /// Returns whether the next ready cycle will write snapshot rows or delete garbage while clients are using this
+    /// store.
     pub fn is_copying_under_load(&self) -> bool {
         let has_work = || self.has_rows_to_copy() || self.cx.tokens.pending(Proposer::Sweep).next().is_some();
         !self.jobs.copy_pacer.is_paused
@@ -64,7 +66,8 @@ impl Store {
             && has_work()
     }
 
-    /// Runs the background task `work` unless copying is paused, and defers the batch's sync if `work` allows that.
+    /// Runs the background task `work` unless background I/O is paused. If `work` returns [`SyncMode::Deferred`], the
+    /// store does not block on the sync of its writes.
     pub(super) fn run_background_copy(
         &mut self,
         batch: &mut Batch,

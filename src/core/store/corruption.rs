@@ -60,8 +60,8 @@ impl CorruptionTracker {
         self.values_in(range).filter(|(_, repair_state)| *repair_state >= RepairState::Lost)
     }
 
-    /// Records that a write has replaced the value of `key`, which is thus no longer corrupt. The node would only
-    /// notice that later.
+    /// Records that a write has replaced the value of `key`, which is thus no longer corrupt. The node's own list of
+    /// corrupt values is updated only later.
     #[inline]
     pub fn record_overwrite(&mut self, key: &[u8]) {
         if !self.values.is_empty() {
@@ -81,8 +81,8 @@ impl CorruptionTracker {
                 } else {
                     "`matrixkv ctl verify --delete-lost`"
                 };
-                let why = format!("the value of the key \"{name}\" is damaged on all its replicas; {remedy}");
-                Refusal::new(RefusalCause::Lost, why)
+                let reason = format!("the value of the key \"{name}\" is damaged on all its replicas; {remedy}");
+                Refusal::new(RefusalCause::Lost, reason)
             }
         }
     }
@@ -93,8 +93,9 @@ impl CorruptionTracker {
         if self.values.is_empty() || op.is_read() {
             return Ok(());
         }
-        // Allow a plain write to a lost value that an administrator has discarded. Applying the write stalls the
-        // replica on purpose: `resume_stalled` then removes the unreadable row.
+        // Allow a write that does not read the old value, if that value is corrupt on all replicas and an administrator
+        // has discarded it. Applying the write stalls the replica on purpose: `resume_stalled` then removes the
+        // unreadable row.
         let needs = |key: &[u8], is_plain: bool| {
             let corrupt = self.values.get(key);
             corrupt.is_some_and(|corrupt| {
@@ -115,16 +116,17 @@ impl CorruptionTracker {
 }
 
 impl Store {
-    /// Turns the replicas of `shards`, which hit a corrupt page in earlier runs, into witnesses, so that they do not
-    /// read the page again. The nearest `neighbours` replicas on each side, in key order, become witnesses too.
+    /// Turns the replicas of `shards`, which hit a corrupt page in earlier runs, into witnesses (voters that apply no
+    /// entries), so that they do not read the page again. The nearest `neighbours` replicas on each side, in key order,
+    /// become witnesses too.
     pub fn avoid_corrupt_pages(&mut self, shards: impl IntoIterator<Item = ShardId>, neighbours: usize) {
         let mut by_key: Vec<_> = self.replicas.groups().filter_map(|(id, _)| self.replicas.descriptor(id)).collect();
         by_key.sort_by_key(|shard| &shard.range.start);
         let mut witnesses = BTreeSet::new();
         for id in shards {
             witnesses.insert(id);
-            if let Some(place) = by_key.iter().position(|shard| shard.id == id) {
-                let near = by_key.iter().enumerate().filter(|(other, _)| other.abs_diff(place) <= neighbours);
+            if let Some(position) = by_key.iter().position(|shard| shard.id == id) {
+                let near = by_key.iter().enumerate().filter(|(other, _)| other.abs_diff(position) <= neighbours);
                 witnesses.extend(near.map(|(_, shard)| shard.id));
             }
         }
@@ -158,8 +160,8 @@ impl Store {
                 }
                 Some(RepairState::Superseded) if may_request_snapshot => group.catch_up_by_snapshot(),
                 Some(RepairState::Discarded) => group.discard_lost_value(),
-                // No replica has an intact or newer row after all. Stop waiting for a snapshot, because no leader can
-                // commit until this replica appends again.
+                // The search found no replica with an intact or newer row, so no snapshot can help. Stop waiting for
+                // one, because the leader may need this replica's appends to commit.
                 Some(RepairState::Lost) => group.cancel_snapshot_wait(),
                 Some(RepairState::Searching | RepairState::Superseded) => {}
             });

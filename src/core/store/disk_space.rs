@@ -7,9 +7,9 @@
 //! Such a follower misses deletions too, so it requests snapshots, and accepts those that are smaller than its
 //! replicas. If [no quorum has space](super::full_peers), the leader rejects the write.
 //!
-//! The [slack](crate::engine::Reclaimer) (reusable space inside the data files) counts as free space. A pinned view
-//! prevents part of the slack from being reused, so pinned views are released before they cause client writes to be
-//! rejected.
+//! The [reusable space](crate::engine::Reclaimer) inside the data files, or *slack*, counts as free space. A pinned
+//! view prevents part of the slack from being reused, so pinned views are released before they cause client writes to
+//! be rejected.
 //!
 //! Limits:
 //! - the slack is an estimate: scattered deletions leave half-full pages, and a long value cannot use redb's pages.
@@ -37,19 +37,20 @@ use crate::{
 
 /// A follower that drops entries requests a snapshot of a shard at most once in this many election timeouts. Each
 /// request makes the leader send at least one chunk.
-const SNAPSHOT_REQUEST_ELECTIONS: u64 = 3;
+const SNAPSHOT_REQUEST_ELECTION_TIMEOUTS: u64 = 3;
 /// How many times the rows of a snapshot are written to disk: to the WAL, to the staging table, and to the data table.
-const SNAPSHOT_COPIES: u64 = 3;
-/// A snapshot counts as tiny up to the disk reserve divided by this value, and a raft append up to the free space
-/// divided by it. Tiny ones are accepted on a fuller disk than others.
+const SNAPSHOT_WRITE_AMPLIFICATION: u64 = 3;
+/// Defines the snapshots and membership changes that are small enough for an almost full disk. A snapshot qualifies up
+/// to the disk reserve divided by this value, and an append with a membership change up to the free space divided by
+/// it.
 const TINY_SIZE_DIVISOR: u64 = 256;
 /// An append that changes the membership is accepted on any disk up to this many bytes, because the WAL has already
 /// allocated the space.
 const CONF_CHANGE_BYTES_MAX: u64 = 4 << 10;
-/// Pinned views are released when they retain more than the reserve divided by this value, and the free space beyond
-/// the reserve is less than twice that amount.
+/// Views that backups and snapshots have pinned are released if they keep more than `disk_reserve` divided by this
+/// value from being reused, while the free space above `disk_reserve` is less than twice that amount.
 const PINNED_RESERVE_DIVISOR: u64 = 8;
-/// Caps the bytes that pinned views may retain on a nearly full disk, in case the reserve is very large.
+/// Caps the bytes that pinned views may retain on a nearly full disk, in case the `disk_reserve` setting is very large.
 const PINNED_BYTES_MAX: Threshold<u64> = threshold!("pinned-bytes", 1 << 30);
 
 /// The disk usage of a store, in bytes. All values are zero until the disk is first measured.
@@ -59,17 +60,17 @@ pub(super) struct DiskSpace {
     /// The free space that the file system reports.
     available: u64,
     /// Reusable bytes inside the data files.
-    slack: u64,
-    /// The minimum of `slack` since the last time that no view was pinned. Any slack above this is attributed to pinned
-    /// views, which prevent its reuse.
-    slack_without_views: u64,
+    reusable: u64,
+    /// The minimum of `reusable` since the last time that no backup or snapshot had a view pinned. Reusable bytes above
+    /// this are assumed to be held by the pinned views.
+    reusable_without_views: u64,
     live: LiveBytes,
     /// The free bytes that the next flush may need, or `None` until the driver reports them.
     flush_bytes: Option<u64>,
     /// Whether client writes are being rejected for lack of space.
     is_full: bool,
     /// The disk state that was last sent to the other stores.
-    announced: Fullness,
+    announced_fullness: Fullness,
     /// Shards whose entries were dropped for lack of space, each with the tick at which its replica requests a
     /// snapshot.
     snapshot_request_at: BTreeMap<ShardId, u64>,
@@ -81,10 +82,11 @@ impl DiskSpace {
         (self.capacity > 0).then_some(self.available)
     }
 
-    /// Returns the free bytes on the disk, plus the slack in the data files unless the disk is too full to rely on it.
+    /// Returns the free bytes on the disk, plus the reusable space inside the data files. That space is only an
+    /// estimate, so it is left out once the disk has less than five eighths of `reserve` free.
     fn free(&self, reserve: u64) -> u64 {
         let is_low = self.available < reserve / 8 * 5;
-        self.available + if is_low { 0 } else { self.slack }
+        self.available + if is_low { 0 } else { self.reusable }
     }
 
     /// Returns the bytes that clients may still write before reaching `reserve`, or zero while writes are rejected.
@@ -92,8 +94,9 @@ impl DiskSpace {
         if self.is_full { 0 } else { self.free(reserve).saturating_sub(reserve) }
     }
 
-    /// Returns whether client writes must be rejected. Once they are, slightly more than the reserve must be free to
-    /// accept them again. Without this hysteresis, the store would lose its leaderships every few rows.
+    /// Returns whether client writes must be rejected because less than `reserve` bytes are free. Once they are,
+    /// slightly more than `reserve` must be free to accept them again. Without this hysteresis, the store would lose
+    /// its leaderships every few rows.
     fn is_below_reserve(&self, reserve: u64) -> bool {
         let enough = if self.is_full { reserve + reserve / 16 } else { reserve };
         self.capacity > 0 && self.free(reserve) < enough
@@ -102,8 +105,8 @@ impl DiskSpace {
     /// Returns whether pinned views retain disk space that client writes will soon need.
     fn should_release_views(&self, reserve: u64) -> bool {
         let part = reserve / PINNED_RESERVE_DIVISOR;
-        let keep_much = self.slack > self.slack_without_views + part.min(PINNED_BYTES_MAX.get());
-        self.capacity > 0 && self.available < reserve + 2 * part && keep_much
+        let views_retain_much = self.reusable > self.reusable_without_views + part.min(PINNED_BYTES_MAX.get());
+        self.capacity > 0 && self.available < reserve + 2 * part && views_retain_much
     }
 }
 
@@ -133,11 +136,11 @@ impl Store {
         let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_grow() && !op.is_read());
         let is_harmless = is_harmless
             || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. } | RangeOp::RaiseGeneration { .. }));
-        let leaves_row = match op {
+        let leaves_dedup_row = match op {
             Op::Write(write) => write.id.is_some_and(|id| id.is_kept_in_row()),
             _ => op.is_idempotent(),
         };
-        let refused_from = if is_harmless || op.only_removes() && !leaves_row {
+        let refused_from = if is_harmless || op.only_removes() && !leaves_dedup_row {
             // Deletions eventually free space, unless they leave a row behind to deduplicate retries.
             Fullness::DropsEntries
         } else if op.is_read() {
@@ -168,7 +171,7 @@ impl Store {
     /// Reports how full the disk is to all stores that share a shard with this one.
     fn announce_fullness(&mut self) {
         let fullness = self.fullness();
-        self.disk.space.announced = fullness;
+        self.disk.space.announced_fullness = fullness;
         self.cx
             .out
             .send_before_commit
@@ -180,8 +183,8 @@ impl Store {
         let space = &mut self.disk.space;
         let has_views =
             self.jobs.consistent_snapshots.len() + self.jobs.exports.len() + self.jobs.outgoing_snapshots.len() > 0;
-        space.slack = bytes;
-        space.slack_without_views = if has_views { space.slack_without_views.min(bytes) } else { bytes };
+        space.reusable = bytes;
+        space.reusable_without_views = if has_views { space.reusable_without_views.min(bytes) } else { bytes };
         self.update_disk_state();
     }
 
@@ -203,7 +206,8 @@ impl Store {
 
     pub(super) fn tick_disk_space(&mut self) {
         let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::bytes).sum();
-        // Rows without an open replica are not counted, so do not let the total decrease while such rows exist.
+        // The sum misses rows that have no active replica, such as garbage or those of a quarantined replica. Do not
+        // let the total decrease while such rows exist.
         let is_all = self.replicas.are_all_active()
             && self.cx.keys.garbage.is_empty()
             && self.cx.keys.orphaned_ranges.is_empty();
@@ -225,9 +229,9 @@ impl Store {
     /// initiators will retry.
     fn release_pinned_views(&mut self) {
         probe!(DiskSpace, "a store ends its pinned views, since they keep space that writes need");
-        let pinned = self.disk.space.slack - self.disk.space.slack_without_views;
-        log::warn!(pinned, "backups and snapshots under way are ended: the old rows that they keep fill the disk");
-        self.disk.space.slack_without_views = self.disk.space.slack;
+        let pinned = self.disk.space.reusable - self.disk.space.reusable_without_views;
+        log::warn!(pinned, "aborting running backups and snapshots: the old rows that they retain are filling the disk");
+        self.disk.space.reusable_without_views = self.disk.space.reusable;
         self.jobs.consistent_snapshots.release_all(&mut self.cx.out);
         self.jobs.exports.release_all(&mut self.cx.out);
         for to in self.jobs.outgoing_snapshots.receivers() {
@@ -237,7 +241,7 @@ impl Store {
 
     /// Records that an entry of `shard` was dropped for lack of space, and schedules a snapshot request for that shard.
     pub(super) fn record_dropped_entry(&mut self, shard: ShardId) {
-        let due = self.peers.liveness.ticks + SNAPSHOT_REQUEST_ELECTIONS * self.cx.config.group.election_ticks as u64;
+        let due = self.peers.liveness.ticks + SNAPSHOT_REQUEST_ELECTION_TIMEOUTS * self.cx.config.group.election_ticks as u64;
         self.disk.space.snapshot_request_at.entry(shard).or_insert(due);
     }
 
@@ -256,24 +260,25 @@ impl Store {
         }
     }
 
-    /// Returns whether there is space for the snapshot with the header `head`. A full disk accepts only a snapshot that
-    /// is smaller than the replica it replaces.
-    pub(super) fn has_space_for_snapshot(&self, head: &RaftMessage) -> bool {
+    /// Returns whether there is space for the snapshot with the given `header`. A full disk accepts only a snapshot
+    /// that is smaller than the replica it replaces.
+    pub(super) fn has_space_for_snapshot(&self, header: &RaftMessage) -> bool {
         if !self.has_no_space_for_entries() {
             return true;
         }
-        let own = self.replicas.group(head.shard).and_then(Group::machine).map(KvMachine::bytes);
-        let new = Group::<KvMachine>::snapshot_machine_row(head).ok().and_then(|row| KvMachine::decode(&row).ok());
+        let own = self.replicas.group(header.shard).and_then(Group::machine).map(KvMachine::bytes);
+        let new = Group::<KvMachine>::snapshot_machine_row(header).ok().and_then(|row| KvMachine::decode(&row).ok());
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
         // A snapshot in progress already has part of its rows on disk, so do not require that space again.
-        let needed = if self.jobs.incoming_snapshots.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };
-        // If the file system cannot punch holes, the space that the snapshot's rows take may never be returned. So only
-        // a tiny snapshot may use the last free space, without which not even an empty snapshot could be installed.
+        let needed = if self.jobs.incoming_snapshots.has(header.shard) { 0 } else { SNAPSHOT_WRITE_AMPLIFICATION * new };
+        // Only a tiny snapshot may use the last free space, because on a file system that cannot punch holes, the space
+        // for the snapshot's rows may never be returned. With no free space left, not even an empty snapshot could be
+        // installed.
         let reserve = self.cx.config.disk_reserve;
         let is_tiny = new <= reserve / TINY_SIZE_DIVISOR;
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
-        // A flush may need a quarter of the reserve. Keep more than that free, or the next few writes would make
-        // flushing impossible forever.
+        // A memtable flush may need a quarter of the disk reserve. Keep more than that free, or the next few writes
+        // would make flushing impossible forever.
         let kept = self.disk.space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
         planted!(SnapshotLeavesOneFlush, let kept = kept.min(reserve / 4));
         planted!(OverrateFlush, let kept = reserve / 4);
@@ -287,7 +292,7 @@ impl Store {
         let reserve = self.cx.config.disk_reserve;
         let is_full = self.disk.space.is_below_reserve(reserve);
         let was_full = std::mem::replace(&mut self.disk.space.is_full, is_full);
-        if self.fullness() != self.disk.space.announced {
+        if self.fullness() != self.disk.space.announced_fullness {
             self.announce_fullness();
         }
         if was_full == is_full {
@@ -301,7 +306,7 @@ impl Store {
             probe!(DiskSpace, "a store refuses writes since its disk is full");
             log::warn!(available, reserve, "the disk is full: writes are refused");
         } else {
-            log::info!(available, free, "the disk has space again: writes are taken");
+            log::info!(available, free, "the disk has space again: accepting writes");
         }
     }
 

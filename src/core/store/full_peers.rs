@@ -26,19 +26,19 @@ impl FullPeers {
     /// Drops the reports received before `tick`. Reports must expire, because the message that a disk has space again
     /// may be lost.
     pub fn expire_before(&mut self, tick: u64) {
-        self.0.retain(|_, (_, heard)| *heard >= tick);
+        self.0.retain(|_, (_, reported_at)| *reported_at >= tick);
     }
 
-    /// Returns a voter's store whose fullness is at least `least`, if such stores leave `shard` without a quorum that
-    /// has space. `silent` holds the stores that are currently unresponsive.
-    pub fn store_blocking_quorum(&self, shard: &Shard, least: Fullness, silent: &BTreeSet<StoreId>) -> Option<StoreId> {
+    /// Checks whether a quorum of `shard` has disk space. If not, returns the store of one voter whose disk is at least
+    /// as full as `threshold`. `silent` holds the stores that are currently unresponsive.
+    pub fn store_blocking_quorum(&self, shard: &Shard, threshold: Fullness, silent: &BTreeSet<StoreId>) -> Option<StoreId> {
         let is_at =
-            |peer: &Peer, least: Fullness| self.0.get(&peer.store).is_some_and(|(fullness, _)| *fullness >= least);
-        let full = shard.voters().find(|peer| is_at(peer, least))?;
-        // Count unresponsive stores only once a voter drops entries. Until then, a follower may use its reserve while
-        // another node restarts.
+            |peer: &Peer, threshold: Fullness| self.0.get(&peer.store).is_some_and(|(fullness, _)| *fullness >= threshold);
+        let full = shard.voters().find(|peer| is_at(peer, threshold))?;
+        // Count unresponsive stores as lacking space only once some voter's disk is so full that it drops entries.
+        // Until then, a full follower may use its disk reserve to keep the shard writable while another node restarts.
         let counts_silent = shard.voters().any(|peer| is_at(peer, Fullness::DropsEntries));
-        let lacking = shard.voters().filter(|peer| is_at(peer, least) || counts_silent && silent.contains(&peer.store));
+        let lacking = shard.voters().filter(|peer| is_at(peer, threshold) || counts_silent && silent.contains(&peer.store));
         (2 * lacking.count() >= shard.voters().count()).then_some(full.store)
     }
 }
@@ -56,7 +56,7 @@ mod tests {
         let refused = |full: &FullPeers, silent: &[u64]| {
             let silent = silent.iter().copied().map(StoreId).collect();
             [Fullness::Full, Fullness::DropsEntries]
-                .map(|least| full.store_blocking_quorum(&shard, least, &silent).is_some())
+                .map(|threshold| full.store_blocking_quorum(&shard, threshold, &silent).is_some())
         };
         let mut full = FullPeers::default();
         full.record(StoreId(2), Fullness::Full, 0);

@@ -38,25 +38,25 @@ impl Store {
     pub(super) fn tick(&mut self, now: Instant) {
         self.check_counters();
         self.tick_peer_stores();
-        for late in self.jobs.outgoing_snapshots.tick(&mut self.replicas, &self.cx.config, &self.peers.windows) {
-            self.end_snapshot(late, false);
+        for expired in self.jobs.outgoing_snapshots.tick(&mut self.replicas, &self.cx.config, &self.peers.windows) {
+            self.end_snapshot(expired, false);
         }
         self.tick_readers();
         self.jobs.exports.tick();
         self.jobs.incoming_snapshots.tick(&self.cx.config, &mut self.cx.keys);
-        let mut one_gave_up = false;
+        let mut has_leader_stepped_down = false;
         let ticks = self.peers.liveness.ticks;
         let lost = self.peers.liveness.lost.clone();
         let mut windows = std::mem::take(&mut self.peers.windows);
         self.with_each_active_group(|group| {
             group.tick(now, ticks, &lost);
             group.share_windows(&mut windows);
-            one_gave_up |= group.take_stepped_down();
+            has_leader_stepped_down |= group.take_stepped_down();
             group.has_work()
         });
         windows.end_tick(self.cx.config.group.election_ticks as u64);
         self.peers.windows = windows;
-        if one_gave_up {
+        if has_leader_stepped_down {
             self.check_leaderships();
         }
         self.jobs.splits.tick(|shard| self.jobs.merges.has(shard), &self.replicas, &mut self.cx);
@@ -68,8 +68,8 @@ impl Store {
         self.jobs.history_budget.tick(&mut self.replicas, now);
         self.tick_ttls();
         self.jobs.locks.tick(&mut self.replicas, &mut self.cx);
-        if let Some(cut) = self.jobs.consistent_snapshots.overdue_pause(now) {
-            self.end_pause(cut);
+        if let Some(snapshot_id) = self.jobs.consistent_snapshots.overdue_pause(now) {
+            self.end_pause(snapshot_id);
         }
         self.jobs.consistent_snapshots.tick(now, self.is_disk_full(), &mut self.cx.out);
         self.check_membership(now);
@@ -90,8 +90,8 @@ impl Store {
         if now < self.reports.timers.store_heartbeat {
             return;
         }
-        // Send heartbeats more often while there are orphaned ranges. Proving that one can be deleted takes two
-        // heartbeats, and it occupies disk space until then.
+        // Send heartbeats more often while the store keeps rows of former replicas (orphaned ranges). Prophet needs two
+        // heartbeats to prove that such rows can be deleted, and they occupy disk space until then.
         let interval = if self.cx.keys.orphaned_ranges.is_empty() {
             self.store_heartbeat_interval()
         } else {
@@ -111,7 +111,7 @@ impl Store {
             without_data: self
                 .jobs
                 .recoveries
-                .searched_shards()
+                .shards_without_quorum()
                 .iter()
                 .copied()
                 .filter(|shard| !self.has_data(*shard))
@@ -140,7 +140,8 @@ impl Store {
     }
 
     /// Applies the cluster settings that Prophet sent. A shorter heartbeat interval takes effect immediately. A longer
-    /// one takes effect only after the next heartbeat, which Prophet already expects.
+    /// one takes effect only after the next heartbeat, because Prophet still expects that heartbeat at the old
+    /// interval.
     pub(super) fn apply_settings(&mut self, settings: ClusterSettings) {
         if self.cx.config.settings == settings {
             return;
@@ -167,8 +168,8 @@ impl Store {
 
     /// Returns the number of pending items for each kind of work, omitting the kinds with none.
     fn pending_work_counts(&self) -> Vec<(&'static str, u64)> {
-        let machines = || self.jobs.unsettled_shards.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
-        let unsettled = |is_so: fn(&KvMachine) -> bool| machines().filter(|machine| is_so(machine)).count();
+        let machines = || self.jobs.shards_with_range_work.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
+        let count_machines = |predicate: fn(&KvMachine) -> bool| machines().filter(|machine| predicate(machine)).count();
         let counts = [
             ("requests", self.cx.waiting.len()),
             ("requests in groups", self.replicas.groups().map(|(_, group)| group.pending_count()).sum()),
@@ -186,14 +187,14 @@ impl Store {
             ("replicas to be destroyed", self.replicas.removed().count()),
             ("splits", self.jobs.splits.len()),
             ("merges", self.jobs.merges.len() + self.jobs.absorptions.len()),
-            ("frozen replicas", unsettled(KvMachine::is_frozen)),
-            ("grown replicas", unsettled(KvMachine::has_unconfirmed_merge)),
-            ("replicas with deleted ranges", unsettled(KvMachine::has_deleted_ranges)),
+            ("frozen replicas", count_machines(KvMachine::is_frozen)),
+            ("grown replicas", count_machines(KvMachine::has_unconfirmed_merge)),
+            ("replicas with deleted ranges", count_machines(KvMachine::has_deleted_ranges)),
             ("removals of expired keys", self.cx.tokens.pending(Proposer::Expiry).count()),
             ("recoveries", self.jobs.recoveries.len()),
             ("remnants", self.cx.keys.orphaned_ranges.len()),
         ];
-        counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64)).collect()
+        counts.into_iter().filter(|(_, count)| *count > 0).map(|(kind, count)| (kind, count as u64)).collect()
     }
 
     fn send_shard_heartbeats(&mut self, now: Instant) {

@@ -26,7 +26,7 @@ use crate::{
 const CHANGE_OVERHEAD_BYTES: usize = 2 * size_of::<ChangeEvent>();
 /// The maximum number of key ranges in one history that have their own *floor*, the revision above which their history
 /// is complete. Each merge adds one.
-const FLOORS_MAX: Threshold<usize> = threshold!("history-floors", 256);
+const RANGE_FLOORS_MAX: Threshold<usize> = threshold!("history-floors", 256);
 /// The size limit of one page of [`ChangedKeys`] in bytes, exceeded only to finish a revision. Pages are built on the
 /// store's loop, so they must stay small.
 const PAGE_BYTES: Threshold<usize> = threshold!("changed-keys-bytes", 512 << 10);
@@ -37,7 +37,8 @@ pub struct History {
     changes: VecDeque<ChangeEvent>,
     /// The revision above which the history is complete, for the keys before the first entry of `floors`.
     floor: u64,
-    /// The floor revisions of later key ranges, as (start key, floor) in ascending key order. Merges add these.
+    /// For each key range that a merge added, its start key and the revision above which its history is complete, in
+    /// ascending key order.
     floors: Vec<(Vec<u8>, u64)>,
 }
 
@@ -48,22 +49,23 @@ pub struct ChangeExtent {
     pub bytes: usize,
 }
 
-/// The changes that one turn has appended to each history of a replica. `None` if the replica lacks that history.
+/// The changes that one ready cycle has appended to each history of a replica. `None` if the replica lacks that
+/// history.
 pub struct AppendedChanges {
     pub for_watches: Option<ChangeExtent>,
     pub for_backup: Option<ChangeExtent>,
 }
 
-fn bytes_of(changed: &ChangeEvent) -> usize {
-    CHANGE_OVERHEAD_BYTES + changed.bytes()
+fn bytes_of(change: &ChangeEvent) -> usize {
+    CHANGE_OVERHEAD_BYTES + change.bytes()
 }
 
 /// Strips the value from a change, and records any single-key change as a deletion. A backup reads the values from its
 /// consistent snapshot, so it only needs to know which keys changed.
-fn without_value(changed: &ChangeEvent) -> ChangeEvent {
-    let is_range = matches!(changed.kind, ChangeKind::DeleteRange(_));
-    let kind = if is_range { changed.kind.clone() } else { ChangeKind::Delete };
-    ChangeEvent { revision: changed.revision, key: changed.key.clone(), kind }
+fn without_value(change: &ChangeEvent) -> ChangeEvent {
+    let is_range = matches!(change.kind, ChangeKind::DeleteRange(_));
+    let kind = if is_range { change.kind.clone() } else { ChangeKind::Delete };
+    ChangeEvent { revision: change.revision, key: change.key.clone(), kind }
 }
 
 impl History {
@@ -82,13 +84,13 @@ impl History {
         }
     }
 
-    /// Returns the extent of all changes in the history, or `None` if it has none.
+    /// Returns the last revision and total size of all changes in the history, or `None` if it has none.
     pub fn extent(&self) -> Option<ChangeExtent> {
         let revision = self.changes.back()?.revision;
         Some(ChangeExtent { revision, bytes: self.changes.iter().map(bytes_of).sum() })
     }
 
-    fn floor_at(&mut self, key: &[u8]) -> &mut u64 {
+    fn floor_revision_at(&mut self, key: &[u8]) -> &mut u64 {
         let before = self.floors.partition_point(|(start, _)| **start <= *key);
         self.floors[..before].last_mut().map_or(&mut self.floor, |(_, floor)| floor)
     }
@@ -98,7 +100,7 @@ impl History {
     pub fn coverage(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
         let mut parts = vec![(range.clone(), self.floor <= revision)];
         for (start, floor) in &self.floors {
-            let (last, is_known) = parts.last_mut().expect("it begins with one");
+            let (last, is_known) = parts.last_mut().expect("parts is never empty");
             if *start <= range.start {
                 *is_known = *floor <= revision;
             } else if range.contains(start) && *is_known != (*floor <= revision) {
@@ -111,8 +113,8 @@ impl History {
 
     /// Returns the recorded changes in `range` after `revision`.
     pub fn changes_after(&self, range: &KeyRange, revision: u64) -> impl Iterator<Item = ChangeEvent> {
-        let first = self.changes.partition_point(|changed| changed.revision <= revision);
-        self.changes.range(first..).filter_map(move |changed| changed.within(range))
+        let first = self.changes.partition_point(|change| change.revision <= revision);
+        self.changes.range(first..).filter_map(move |change| change.within(range))
     }
 
     /// Returns whether the history proves that no key in `range` has changed after `revision`.
@@ -134,29 +136,30 @@ impl History {
         let mut bytes = 0;
         let mut last = after;
         let mut next = None;
-        for changed in self.changes_after(range, after).take_while(|changed| changed.revision <= until) {
-            if bytes >= PAGE_BYTES.get() && changed.revision > last {
+        for change in self.changes_after(range, after).take_while(|change| change.revision <= until) {
+            if bytes >= PAGE_BYTES.get() && change.revision > last {
                 next = Some(last);
                 break;
             }
-            bytes += bytes_of(&changed);
-            last = changed.revision;
-            match changed.kind {
-                ChangeKind::DeleteRange(end) => ranges.push(KeyRange { start: changed.key.into(), end: end.into() }),
-                _ => _ = keys.insert(changed.key),
+            bytes += bytes_of(&change);
+            last = change.revision;
+            match change.kind {
+                ChangeKind::DeleteRange(end) => ranges.push(KeyRange { start: change.key.into(), end: end.into() }),
+                _ => _ = keys.insert(change.key),
             }
         }
         ChangedKeys { keys: keys.into_iter().collect(), ranges, next }
     }
 
-    /// Drops the changes up to and including `revision`, and raises the floors of their keys.
+    /// Drops the changes up to and including `revision`, and records that the history of their keys is complete only
+    /// above those changes.
     pub fn evict_up_to(&mut self, revision: u64) {
-        while let Some(changed) = self.changes.pop_front_if(|changed| changed.revision <= revision) {
+        while let Some(change) = self.changes.pop_front_if(|change| change.revision <= revision) {
             planted!(TrimKeepsFloor, continue);
-            let raise = |floor: &mut u64| *floor = changed.revision.max(*floor);
-            raise(self.floor_at(&changed.key));
-            if let ChangeKind::DeleteRange(_) = changed.kind {
-                self.floors.iter_mut().filter(|(start, _)| **start > *changed.key).for_each(|(_, floor)| raise(floor));
+            let raise = |floor: &mut u64| *floor = change.revision.max(*floor);
+            raise(self.floor_revision_at(&change.key));
+            if let ChangeKind::DeleteRange(_) = change.kind {
+                self.floors.iter_mut().filter(|(start, _)| **start > *change.key).for_each(|(_, floor)| raise(floor));
             }
         }
         if self.changes.capacity() > 4 * self.changes.len() + 4 {
@@ -167,46 +170,46 @@ impl History {
     fn append(&mut self, shard: ShardId, changes: impl Iterator<Item = ChangeEvent>) -> ChangeExtent {
         let newest = self.changes.len().saturating_sub(1);
         let mut extent = ChangeExtent::default();
-        self.changes.extend(changes.inspect(|changed| {
-            extent.revision = changed.revision;
-            extent.bytes += bytes_of(changed);
+        self.changes.extend(changes.inspect(|change| {
+            extent.revision = change.revision;
+            extent.bytes += bytes_of(change);
         }));
         invariant!(
-            self.changes.range(newest..).is_sorted_by_key(|changed| changed.revision),
-            "{shard}: the revisions of its history go back"
+            self.changes.range(newest..).is_sorted_by_key(|change| change.revision),
+            "{shard}: change history is not sorted by revision"
         );
         extent
     }
 
     fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> Option<History> {
-        let floor_before = right.map(|right| *self.floor_at(&right.range.start));
-        let floor = *self.floor_at(&kept.end);
+        let floor_before = right.map(|right| *self.floor_revision_at(&right.range.start));
+        let floor = *self.floor_revision_at(&kept.end);
         let floors = self.floors.extract_if(.., |(start, _)| *start >= kept.end).collect();
         let changes = std::mem::take(&mut self.changes);
-        self.changes = changes.iter().filter_map(|changed| changed.within(kept)).collect();
+        self.changes = changes.iter().filter_map(|change| change.within(kept)).collect();
         let Shard { id: right, range, .. } = right?;
         planted!(SplitLosesHistory, let changes = VecDeque::new());
-        let changes = changes.iter().filter_map(|changed| changed.within(range)).collect();
+        let changes = changes.iter().filter_map(|change| change.within(range)).collect();
         let mut history = History { changes, floor, floors };
         invariant!(
-            floor_before == Some(*history.floor_at(&range.start)),
-            "{right}: a split changes what its history lacks"
+            floor_before == Some(*history.floor_revision_at(&range.start)),
+            "{right}: split changed the revision above which the history is complete"
         );
         Some(history)
     }
 
     fn merge(&mut self, start: &[u8], revision: u64) {
         planted!(MergeRaisesFloors, self.floor = self.floor.max(revision));
-        if self.floors.len() == FLOORS_MAX.get() {
+        if self.floors.len() == RANGE_FLOORS_MAX.get() {
             self.floor = self.floor.max(self.floors.remove(0).1);
         }
         planted!(MergeWithoutFloor, let revision = 0);
         self.floors.push((start.to_vec(), revision));
     }
 
-    /// Asserts that the floors of this history of `shard` are in key order.
+    /// Asserts that `floors` is sorted by start key. `shard` is only used in the panic message.
     pub fn check_invariants(&self, shard: ShardId) {
-        invariant!(self.floors.is_sorted_by_key(|(start, _)| start), "{shard}: its floors are out of order");
+        invariant!(self.floors.is_sorted_by_key(|(start, _)| start), "{shard}: history floors are not sorted by key");
     }
 }
 
@@ -236,7 +239,8 @@ impl Histories {
         self.open(revision, is_backup_active);
     }
 
-    /// Appends the changes that `shard` applied in this turn. The caller must charge the result to the store's budget.
+    /// Appends the changes that `shard` applied in this ready cycle. The caller must charge the result to the store's
+    /// budget.
     pub fn append(&mut self, shard: ShardId, changes: Drain<ChangeEvent>) -> AppendedChanges {
         let keys = changes.as_slice().iter().map(without_value);
         let for_backup = self.for_backup.as_mut().map(|history| history.append(shard, keys));

@@ -58,12 +58,12 @@ impl EvictionQueue {
         }
         // Keep the newest changes even if they exceed the limit, or watchers would never see a large value.
         self.push(shard, new);
-        invariant!(self.bytes <= bytes_max.max(new.bytes), "the histories have {} bytes of {bytes_max}", self.bytes);
+        invariant!(self.bytes <= bytes_max.max(new.bytes), "change histories use {} bytes, above the limit of {bytes_max}", self.bytes);
     }
 
     fn check_invariants(&self) {
         let bytes: usize = self.items.iter().map(|(_, extent)| extent.bytes).sum();
-        invariant!(bytes == self.bytes, "the histories have {bytes} bytes, and {} are counted", self.bytes);
+        invariant!(bytes == self.bytes, "change histories use {bytes} bytes, but the counter says {}", self.bytes);
     }
 }
 
@@ -83,8 +83,9 @@ impl HistoryBudget {
         self.for_backup.is_some()
     }
 
-    /// Starts or keeps recording changes for a continuous backup. Its histories start as copies of the watch histories,
-    /// which reach back to the backup's last consistent snapshot if this store has only just started.
+    /// Starts or keeps recording changes for a continuous backup. The backup histories start as copies of the watch
+    /// histories, so that after a restart of this store they can still reach back to the backup's last consistent
+    /// snapshot.
     pub fn keep_for_backup(&mut self, replicas: &mut Replicas, now: Instant) {
         if !self.is_backup_active() {
             for replica in replicas.iter_mut() {
@@ -106,7 +107,7 @@ impl HistoryBudget {
         }
     }
 
-    /// Charges the changes that `shard` applied in this turn, and evicts the oldest changes if over a limit.
+    /// Charges the changes that `shard` applied in this ready cycle, and evicts the oldest changes if over a limit.
     pub fn charge(&mut self, shard: ShardId, appended: AppendedChanges, replicas: &mut Replicas, config: &StoreConfig) {
         if let Some((queue, new)) = self.for_backup.as_mut().zip(appended.for_backup) {
             let bytes_max = config.backup_history_bytes_max.min(BACKUP_BYTES_MAX.get());
@@ -119,8 +120,8 @@ impl HistoryBudget {
         }
     }
 
-    /// Charges the histories that the new shard of a split inherited. Their bytes count twice until the parent shard's
-    /// items leave the eviction queue.
+    /// Charges the histories that the new shard of a split inherited. The inherited changes count twice until their
+    /// entries under the parent shard leave the eviction queue.
     pub fn charge_inherited(&mut self, shard: ShardId, inherited: &Histories) {
         if let Some(extent) = inherited.for_watches.as_ref().and_then(History::extent) {
             self.for_watches.push(shard, extent);
@@ -138,7 +139,7 @@ impl HistoryBudget {
         for replica in replicas.iter() {
             let shard = replica.shard;
             for history in replica.histories.for_watches.iter().chain(&replica.histories.for_backup) {
-                invariant!(replicas.quarantined(shard).is_none(), "{shard}: its history outlives its replica");
+                invariant!(replicas.quarantined(shard).is_none(), "{shard}: quarantined replica still has a change history");
                 history.check_invariants(shard);
             }
         }

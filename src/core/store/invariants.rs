@@ -1,5 +1,5 @@
-//! Checks, after each turn, the consistency of state that several modules update together. A failed `assert!` makes the
-//! node exit, and the restart rebuilds all state from disk. Only simulations run the more expensive recounts.
+//! Checks, after each ready cycle, the consistency of state that several modules update together. A failed `assert!`
+//! makes the node exit, and the restart rebuilds all state from disk. Only simulations run the more expensive recounts.
 
 use super::{
     Store,
@@ -11,16 +11,17 @@ use crate::{
 };
 
 /// The interval, in ticks, at which simulations recompute the store's counters to verify them. A wrong count stays
-/// wrong, so recounting in every turn would only slow simulations down.
+/// wrong, so recounting in every ready cycle would only slow simulations down.
 const RECOUNT_TICKS: u64 = 4;
 
 impl Store {
-    /// Checks the store's invariants after a turn. `turned` lists the shards whose raft groups wrote to the batch.
-    pub(super) fn assert_invariants(&self, turned: &[ShardId]) {
+    /// Checks the store's invariants after a ready cycle. `written_shards` lists the shards whose raft groups wrote to
+    /// the batch.
+    pub(super) fn assert_invariants(&self, written_shards: &[ShardId]) {
         self.assert_reservations();
-        turned.iter().for_each(|shard| self.assert_owns_its_range(*shard));
+        written_shards.iter().for_each(|shard| self.assert_owns_its_range(*shard));
         if invariant::is_checked() {
-            turned.iter().for_each(|shard| self.assert_requests(*shard));
+            written_shards.iter().for_each(|shard| self.assert_requests(*shard));
         }
     }
 
@@ -37,10 +38,10 @@ impl Store {
         self.jobs.consistent_snapshots.check_invariants();
         self.jobs.exports.check_invariants(&self.cx.config);
         let queued = self.replicas.iter().flat_map(Replica::queued_requests);
-        let aside = queued.chain(self.jobs.consistent_snapshots.paused_writes());
-        self.cx.waiting.check(aside.chain(self.disk.throttle.writes()).collect());
+        let parked = queued.chain(self.jobs.consistent_snapshots.paused_writes());
+        self.cx.waiting.check(parked.chain(self.disk.throttle.writes()).collect());
         for shard in self.cx.tokens.shards().chain(self.cx.waiting.in_raft_groups().map(|request| request.shard)) {
-            invariant!(self.replicas.group(shard).is_some(), "{shard}: a result is awaited from a group that is gone");
+            invariant!(self.replicas.group(shard).is_some(), "{shard}: request is pending on a raft group that no longer exists");
         }
     }
 
@@ -66,13 +67,13 @@ impl Store {
             !self.replicas.is_in_state(shard, StateKind::AwaitingSnapshot),
             "{shard} got data without an installation"
         );
-        assert_eq!(self.cx.keys.range_of(shard), Some(range), "{shard} holds other keys than its own");
+        assert_eq!(self.cx.keys.range_of(shard), Some(range), "{shard}: owned key range differs from the descriptor");
     }
 
     /// Asserts that each pending request for `shard` has a pending proposal or read in the raft group.
     fn assert_requests(&self, shard: ShardId) {
         let here = self.cx.waiting.count_of(shard);
         let in_group = self.replicas.group(shard).map_or(0, |group| group.unreported_count());
-        invariant!(here <= in_group, "{shard}: {here} requests wait for {in_group} results");
+        invariant!(here <= in_group, "{shard}: {here} requests are pending, but the raft group has only {in_group}");
     }
 }

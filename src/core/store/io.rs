@@ -47,9 +47,9 @@ pub enum Input {
         /// The operation, with its shard, epoch and timeout.
         request: DataRequest,
     },
-    /// Prophet's response to the store heartbeat.
+    /// Prophet's response to the store heartbeat: the cluster settings, and the replicas to create or recover.
     StoreOrders(StoreOrders),
-    /// Prophet's response to the shard heartbeats.
+    /// Prophet's response to the shard heartbeats: membership changes and leadership transfers to execute.
     ShardOrders(Vec<ShardOrder>),
     /// Prophet's response to [`Send::RequestSplitIds`].
     SplitIds {
@@ -63,7 +63,8 @@ pub enum Input {
     /// Prophet reports that a replica on this store was removed from its shard. Unlike a peer, Prophet holds no rows,
     /// so this report does not prove that another copy of them exists.
     RemovedByProphet(Removal),
-    /// Prophet reports that a shard leader serves these parts of orphaned ranges, so their rows can be deleted.
+    /// Prophet reports that other replicas serve these keys, so the store can delete the rows that it kept for them
+    /// from former replicas.
     OrphansServed(Vec<ServedKeys>),
     /// A liveness message from another store.
     Alive {
@@ -117,7 +118,7 @@ pub enum Input {
         /// True if the whole pause has elapsed, false if only its first half has.
         has_expired: bool,
     },
-    /// A request for key changes, on behalf of a node's watchers.
+    /// A long-poll request for key changes, which a node sends on behalf of its watch clients.
     Poll(Ticket, Box<Poll>),
     /// Prophet's split and merge orders, in response to [`Send::Activity`].
     BoundaryOrders(Vec<BoundaryOrder>),
@@ -140,8 +141,8 @@ pub enum Input {
 }
 
 impl Input {
-    /// Deducts the time that a request has spent queued, from its arrival until `clock`, from its timeout and from any
-    /// TTL that has a fixed end. Does nothing for other inputs.
+    /// Deducts the time that a request has spent queued, from its arrival until `clock`, from its timeout, and from any
+    /// TTL that must end at a fixed point in time. Does nothing for other inputs.
     pub fn deduct_queue_time(&mut self, clock: Instant) {
         if let Input::Request { arrived, request, .. } = self {
             let waited = clock.since(*arrived);
@@ -175,7 +176,7 @@ pub enum Send {
     Raft {
         /// The destination store.
         to: StoreId,
-        /// Whether to send the message over the bulk channel.
+        /// Whether to send the message over the separate connection for large messages.
         bulk: bool,
         /// The raft message with its routing header.
         message: RaftMessage,
@@ -267,9 +268,9 @@ pub enum Send {
     },
     /// The response to [`Input::Poll`].
     PollResponse {
-        /// Identifies the sender of the poll.
+        /// Identifies the node's long-poll request for key changes.
         ticket: Ticket,
-        /// The key changes, or the reason why the store currently rejects polls.
+        /// The key changes for the watched ranges, or the reason why the store rejected the request.
         polled: Result<Vec<SpanUpdate>, String>,
     },
     /// Reports the load of this store's shards to Prophet, which uses it to order splits and merges.
@@ -293,7 +294,8 @@ pub enum Send {
         /// The disk report or the replica hashes.
         reply: DiskReply,
     },
-    /// A scan that the node must execute outside the store's turns. The node also sends the response to the client.
+    /// A scan that the node must execute outside the store's ready cycles. The node also sends the response to the
+    /// client.
     Scan(Box<DetachedScan>),
 }
 
@@ -313,9 +315,9 @@ pub struct DetachedScan {
     /// The scan request, with its remaining timeout.
     pub request: DataRequest,
     pub(super) view: View,
-    /// The expiry cutoff, in shard time. The page must not contain a value that expires before it.
+    /// The page must not contain a value that expires before this time, in milliseconds on the shard's TTL clock.
     pub(super) expiry_cutoff: u64,
-    /// The shard time from which the remaining TTLs in the page are computed.
+    /// The time on the shard's TTL clock, in milliseconds, from which the remaining TTLs in the page are computed.
     pub(super) shard_time: u64,
 }
 
@@ -361,18 +363,18 @@ pub struct StoreStats {
     pub without_data: Vec<ShardId>,
     /// The total size of the disk in bytes.
     pub capacity: u64,
-    /// Bytes that clients may still write: the free space beyond the reserve.
+    /// Bytes that clients may still write: the free disk space minus [`StoreConfig::disk_reserve`].
     pub available: u64,
     /// The interval until the store's next heartbeat.
     pub heartbeat: Duration,
 }
 
-/// The messages and trace events that one turn of a store produces.
+/// The messages and trace events that one ready cycle of a store produces.
 #[derive(Debug, Default)]
 pub struct StoreReady {
-    /// Messages that may be sent before the turn's batch is committed.
+    /// Messages that may be sent before the ready cycle's batch is committed.
     pub send_before_commit: Vec<Send>,
-    /// Messages that must not be sent until the turn's batch is committed.
+    /// Messages that must not be sent until the ready cycle's batch is committed.
     pub send_after_commit: Vec<Send>,
     /// Trace events for the simulator and the metrics.
     pub trace_events: Vec<TraceEvent>,
@@ -395,9 +397,11 @@ impl StoreReady {
 pub struct StoreConfig {
     /// The configuration of each raft group.
     pub group: GroupConfig,
-    /// The interval between store heartbeats. A short down-time in the cluster settings shortens it.
+    /// The interval between store heartbeats. It is shortened if the cluster settings declare silent stores down so
+    /// soon that heartbeats would be too rare.
     pub store_heartbeat: Duration,
-    /// The interval between shard heartbeats. A short down-time in the cluster settings shortens it.
+    /// The interval between shard heartbeats. It is shortened if the cluster settings declare silent stores down so
+    /// soon that heartbeats would be too rare.
     pub shard_heartbeat: Duration,
     /// The cluster settings. Prophet replaces them at runtime.
     pub settings: ClusterSettings,
@@ -409,13 +413,13 @@ pub struct StoreConfig {
     pub requests_max: usize,
     /// The maximum total size of pending requests in bytes. A pending write sits in a raft log, and so in memory.
     pub requests_bytes_max: usize,
-    /// The maximum bytes of read results per turn. The results stay in memory until the network has sent them.
+    /// The maximum bytes of read results per ready cycle. The results stay in memory until the network has sent them.
     pub response_bytes_max: u64,
     /// The free disk space, in bytes, below which client writes are rejected. Below half of this reserve, followers
     /// also drop the entries that their leaders send.
     pub disk_reserve: u64,
     /// The lowest replica id created after the last [restore](crate::restore). Replicas with a lower id are fenced:
-    /// they only keep their data for a recovery.
+    /// they do not take part in raft, and only keep their data for a recovery.
     pub min_unfenced_replica: ReplicaId,
     /// The approximate size of a snapshot chunk in bytes.
     pub snapshot_chunk_bytes: u64,

@@ -54,7 +54,7 @@ mod tests {
     use super::per_log_limit;
 
     #[test]
-    fn short_logs_leave_their_share_to_long_ones() {
+    fn long_logs_get_the_budget_that_short_logs_leave_unused() {
         assert_eq!(per_log_limit(vec![100, 2, 8, 70], 50), 20);
         assert_eq!(per_log_limit(vec![30, 30], 50), 25);
         assert_eq!(per_log_limit(vec![30, 20], 50), u64::MAX);

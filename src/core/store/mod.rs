@@ -1,6 +1,6 @@
 //! The store: all replicas of a node, as one state machine. [`Store::step`] handles an input, [`Store::ready`] fills
 //! one write batch for all shards that have work, and [`Store::advance`] reports that the batch is committed. One such
-//! round is a *turn*.
+//! round is a *ready cycle*.
 //!
 //! A [`Replica`](lifecycle::replica::Replica) owns the state of its shard, and the store keeps what spans shards.
 //! Locks, consistent snapshots, exports, watches, TTLs, raft snapshots, splits and merges each have their own type in
@@ -110,7 +110,8 @@ pub struct Store {
     reports: Reports,
 }
 
-/// The work of a store that spans turns, with the budgets that its shards share and the sets of shards to wake.
+/// The long-running jobs of a store, such as snapshots and splits, with the budgets that all shards share for them and
+/// the sets of shards that have such work.
 #[derive(Default)]
 struct Jobs {
     incoming_snapshots: IncomingSnapshots,
@@ -129,11 +130,11 @@ struct Jobs {
     recoveries: Recoveries,
     readers: Readers,
     copy_pacer: CopyPacer,
-    /// Whether a range deletion, or the removal of a batch of its rows, was applied, so that the next `SweepTombstones`
-    /// should be proposed.
-    is_sweep_due: bool,
+    /// Whether the next `SweepTombstones` command, which deletes rows under a range tombstone, should be proposed. Set
+    /// when a range deletion or an earlier sweep is applied.
+    is_tombstone_sweep_due: bool,
     /// Shards whose leader may still have to finish a merge or a range deletion.
-    unsettled_shards: BTreeSet<ShardId>,
+    shards_with_range_work: BTreeSet<ShardId>,
 }
 
 /// What a store knows about the other stores, and the read confirmations that it exchanges with them.
@@ -156,7 +157,7 @@ struct DiskState {
     fork: Option<Fork>,
 }
 
-/// The schedule and the last state of a store's reports to its node and to Prophet.
+/// What a store last reported to its node, and when its next heartbeats to Prophet are due.
 #[derive(Default)]
 struct Reports {
     status: status::ReportedStatus,
@@ -172,7 +173,7 @@ impl Store {
         mut rng: Rng,
         view: &View,
     ) -> Result<Store, EngineError> {
-        assert!(!id.is_none(), "a store is opened under its id");
+        assert!(!id.is_none(), "store id must not be zero");
         let mut store = Store {
             replicas: Replicas::default(),
             cx: Context::new(id, incarnation, config, rng.fork(), KeySpace::open(view)?),
@@ -188,7 +189,7 @@ impl Store {
         for row in view.scan(Table::Group, &[], &[])? {
             let (key, _) = row?;
             let id = key.as_slice().try_into().map(u64::from_be_bytes);
-            let id = id.map_err(|_| EngineError::CorruptRow("a group's key is not eight bytes".into()))?;
+            let id = id.map_err(|_| EngineError::CorruptRow("raft group key is not 8 bytes long".into()))?;
             store.load_replica(ShardId(id), view)?;
         }
         let installing = store.resume_installations(view)?;
@@ -218,7 +219,8 @@ impl Store {
         self.cx.traces_requests = false;
     }
 
-    /// Emits a trace event for a message or an order that was not processed because it is stale or premature.
+    /// Emits a trace event for a raft message, a request or an order from Prophet that was not processed because it is
+    /// stale or premature.
     fn trace_stale(&mut self, shard: ShardId, kind: StaleMessage) {
         self.cx.out.trace_events.push(TraceEvent::StaleMessage { shard, kind });
     }
@@ -228,24 +230,24 @@ impl Store {
     fn with_group<T>(&mut self, shard: ShardId, work: impl FnOnce(&mut Group<KvMachine>) -> T) -> Option<T> {
         let group = self.replicas.group_mut(shard)?;
         match catch_panic(|| work(group)) {
-            Ok(done) => Some(done),
-            Err(why) => {
-                self.quarantine(shard, why);
+            Ok(result) => Some(result),
+            Err(reason) => {
+                self.quarantine(shard, reason);
                 None
             }
         }
     }
 
     /// Turns the replica of `shard` into a witness, which votes but applies no entries. Must be called before the first
-    /// turn.
+    /// ready cycle.
     pub fn make_witness(&mut self, shard: ShardId) {
         self.with_group(shard, Group::become_witness);
     }
 
     /// Runs `work` on each active raft group, and quarantines the replicas on which it panics. `work` returns whether
-    /// the group needs a turn.
+    /// the group needs a ready cycle.
     fn with_each_active_group(&mut self, mut work: impl FnMut(&mut Group<KvMachine>) -> bool) {
-        let mut broken = Vec::new();
+        let mut failed = Vec::new();
         for (shard, open) in self.replicas.all_active() {
             match catch_panic(|| work(&mut open.group)) {
                 Ok(true) => {
@@ -253,10 +255,10 @@ impl Store {
                     self.reports.status.mark_dirty(shard);
                 }
                 Ok(false) => {}
-                Err(why) => broken.push((shard, why)),
+                Err(reason) => failed.push((shard, reason)),
             }
         }
-        self.quarantine_all(broken);
+        self.quarantine_all(failed);
     }
 
     /// Proposes an internal command of the store. Returns the token that will identify the outcome, or `None` if the
@@ -275,7 +277,7 @@ impl Store {
         Ok(token)
     }
 
-    /// Schedules the raft group of `shard` for the next turn, and for the next status report.
+    /// Schedules the raft group of `shard` for the next ready cycle, and for the next status report.
     fn mark_dirty(&mut self, shard: ShardId) {
         self.cx.dirty_shards.insert(shard);
         self.reports.status.mark_dirty(shard);
@@ -290,22 +292,22 @@ impl Store {
         }
     }
 
-    /// Recomputes the stats of each replica from its rows, and returns the shards whose stored stats differ. Only tests
-    /// and the simulator call this.
+    /// Recomputes the stats (size and content hash) of each replica from its rows, and returns the shards whose stored
+    /// stats differ. Only tests and the simulator call this.
     pub fn find_stats_mismatches(&self, view: &View) -> Result<Vec<ShardId>, EngineError> {
-        let mut wrong = Vec::new();
+        let mut mismatched = Vec::new();
         for (id, group) in
             self.replicas.groups().filter(|(id, _)| !self.replicas.is_in_state(*id, StateKind::Installing))
         {
             // The in-memory state machine may be ahead of the view, so read the stats from the same view as the rows.
             let Some(row) = ApplyState::read(view, id)?.filter(ApplyState::is_initialised) else { continue };
             let machine = KvMachine::decode(&row.machine)?;
-            invariant!(machine.shard().id == id, "{id} has the row of another shard");
+            invariant!(machine.shard().id == id, "{id}: stored metadata belongs to another shard");
             if group.machine().is_some() && !machine.verify_stats(view)? {
-                wrong.push(id);
+                mismatched.push(id);
             }
         }
-        Ok(wrong)
+        Ok(mismatched)
     }
 }
 

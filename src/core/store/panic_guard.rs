@@ -24,8 +24,8 @@ pub(super) fn catch_replica_fault<T>(
     work: impl FnOnce() -> Result<T, EngineError>,
 ) -> Result<Result<T, String>, EngineError> {
     match catch_panic(work) {
-        Ok(Err(EngineError::CorruptRow(why))) | Err(why) => Ok(Err(why)),
-        Ok(done) => done.map(Ok),
+        Ok(Err(EngineError::CorruptRow(reason))) | Err(reason) => Ok(Err(reason)),
+        Ok(result) => result.map(Ok),
     }
 }
 

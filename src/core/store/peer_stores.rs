@@ -89,7 +89,8 @@ impl Store {
             self.refresh_neighbours();
         }
         if ticks.is_multiple_of(self.cx.config.group.heartbeat_ticks as u64) {
-            // A replica without data does not know its peers, so also reply to the stores that contacted this one.
+            // A replica without data does not know its peers, so also send "alive" messages to the stores that sent
+            // one.
             let lacks_peers = self.replicas.awaits_data();
             let callers = self
                 .peers
@@ -139,8 +140,8 @@ impl Store {
         let neighbours: BTreeSet<_> = all.filter(|store| *store != self.cx.id).collect();
         let ticks = self.peers.liveness.ticks;
         for store in &neighbours {
-            if let Entry::Vacant(heard_at) = self.peers.liveness.last_contact.entry(*store) {
-                heard_at.insert(ticks);
+            if let Entry::Vacant(entry) = self.peers.liveness.last_contact.entry(*store) {
+                entry.insert(ticks);
                 self.peers.liveness.awaiting_first_contact.insert(*store);
             }
         }
@@ -216,17 +217,17 @@ enum WakeReason {
 /// stays quiesced and leaves the matter to the leader: two followers that lost contact with each other would otherwise
 /// wake, get no heartbeat from their quiesced leader, and elect a new one. Only the return of a store wakes every
 /// replica, since a follower may be the only one to notice it.
-fn wake_if_affected(group: &mut Group<KvMachine>, store: StoreId, why: WakeReason) -> bool {
+fn wake_if_affected(group: &mut Group<KvMachine>, store: StoreId, reason: WakeReason) -> bool {
     let peer = group.machine().and_then(|machine| machine.shard().peer_on(store));
     let Some(peer) = peer.copied() else { return false };
     let is_leader = group.leadership().0 == peer.replica;
     // Campaign even if the group is awake. A request may have woken it just now, so that its election timer has barely
     // started.
-    if is_leader && why == WakeReason::Lost {
+    if is_leader && reason == WakeReason::Lost {
         group.wake_to_campaign();
         return true;
     }
-    let must_wake = group.is_quiesced() && (is_leader || group.is_leader() || why == WakeReason::Reconnected);
+    let must_wake = group.is_quiesced() && (is_leader || group.is_leader() || reason == WakeReason::Reconnected);
     if must_wake {
         group.wake();
     }

@@ -1,13 +1,13 @@
-//! An engine view that is held across turns, for an outgoing raft snapshot, an export or a consistent snapshot. A
-//! pinned view stops the data file from reusing pages and keeps flushed rows in memory, so its holder releases it after
-//! a timeout.
+//! An engine view that is held across ready cycles, for an outgoing raft snapshot, an export or a consistent snapshot.
+//! A pinned view stops the data file from reusing pages and keeps flushed rows in memory, so its holder releases it
+//! after a timeout.
 
 use crate::engine::View;
 
 /// The maximum age of a pinned view in ticks. This is half an hour with the default tick length.
 const TICKS_MAX: u64 = 18_000;
 
-/// An engine view that is held across turns, with its age and idle time in ticks.
+/// An engine view that is held across ready cycles, with its age and idle time in ticks.
 pub struct PinnedView {
     view: View,
     /// The ticks since the view was pinned.

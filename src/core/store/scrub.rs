@@ -57,9 +57,9 @@ impl StoredReplica {
         Ok(if is_merged { u64::MAX } else { 0 })
     }
 
-    /// Returns the shard whose log this store must apply to obtain the row of `key` in `shard`. That is the parent of
-    /// `shard` if the store has neither a replica nor a tombstone of it, because the parent has not applied the split
-    /// yet.
+    /// Returns the shard whose log this store must apply to obtain the row of `key`. Usually that is `shard`. If the
+    /// store has neither a replica nor a tombstone of `shard`, it has not applied the split that creates it, so the
+    /// parent shard is returned.
     pub fn shard_to_follow(view: &View, shard: ShardId, key: &[u8]) -> Result<ShardId, EngineError> {
         let is_known = |table| view.get(table, &group_key(shard)).map(|row| row.is_some());
         if is_known(Table::Group)? || is_known(Table::Tombstone)? {
@@ -86,7 +86,7 @@ pub fn stored_replicas(view: &View) -> Result<Vec<StoredReplica>, EngineError> {
 }
 
 /// Returns the key ranges of the snapshots that are being received or installed. No replica owns their rows yet, but
-/// one will later serve them without reading them first.
+/// they must be scrubbed too, because the replica will serve them without verifying them again.
 pub fn incoming_snapshot_ranges(view: &View) -> Result<Vec<KeyRange>, EngineError> {
     let mut ranges = Garbage::unfinished_snapshot_ranges(view)?;
     for row in view.scan(Table::Install, &[], &[])? {
@@ -117,7 +117,7 @@ pub struct Scrub {
 struct ReplicaScan {
     view: View,
     replica: StoredReplica,
-    unread: KeyRange,
+    unread_range: KeyRange,
     /// The stats of the rows read so far. `None` if they cannot be verified, because a value is corrupt or a snapshot
     /// is replacing the rows.
     stats: Option<ShardStats>,
@@ -181,7 +181,7 @@ impl Scrub {
         let Some(mut reading) = self.current.take() else {
             return self.read_other_rows(&view, bytes_max).map(|()| ScrubStep::default());
         };
-        let (bytes, is_done) = read_rows(&reading.view, &mut reading.unread, &mut reading.stats, bytes_max)?;
+        let (bytes, is_done) = read_rows(&reading.view, &mut reading.unread_range, &mut reading.stats, bytes_max)?;
         if !is_done {
             self.current = Some(reading);
             return Ok(ScrubStep { bytes, stats_mismatch: None });
@@ -210,16 +210,18 @@ impl Scrub {
             return Ok(None);
         };
         let is_installing = view.get(Table::Install, &group_key(replica.shard.id))?.is_some();
-        let unread = replica.shard.range.clone();
+        let unread_range = replica.shard.range.clone();
         let stats = (!is_installing).then(ShardStats::default);
-        Ok(Some(ReplicaScan { view: view.clone(), replica, unread, stats }))
+        Ok(Some(ReplicaScan { view: view.clone(), replica, unread_range, stats }))
     }
 
     fn read_other_rows(&mut self, view: &View, mut bytes_left: u64) -> Result<(), EngineError> {
         if let Some(mut rest) = self.incoming_ranges.pop() {
             probe!(Corruption, "a scrub reads the rows of an arriving snapshot");
             let (_, is_done) = read_rows(view, &mut rest, &mut None, bytes_left)?;
-            self.incoming_ranges.extend((!is_done).then_some(rest));
+            if !is_done {
+                self.incoming_ranges.push(rest);
+            }
             return Ok(());
         }
         while let Some(&table) = self.tables.0.front() {
@@ -249,16 +251,16 @@ fn read_rows(
 ) -> Result<(u64, bool), EngineError> {
     let mut bytes = 0;
     for row in view.scan_verified(Table::Data, &rest.start, &rest.end)? {
-        let (key, sums) = match row {
+        let (key, row_stats) = match row {
             Ok((key, row)) => {
-                let sums = ShardStats::from_row(&key, &row);
-                (key, Some(sums))
+                let row_stats = ShardStats::from_row(&key, &row);
+                (key, Some(row_stats))
             }
             Err(EngineError::CorruptValue(key)) => (key.into(), None),
             Err(error) => return Err(error),
         };
-        let length = sums.map_or(0, |sums| sums.bytes);
-        *found = found.zip(sums).map(|(before, sums)| before.plus(sums));
+        let length = row_stats.map_or(0, |row_stats| row_stats.bytes);
+        *found = found.zip(row_stats).map(|(before, row_stats)| before.plus(row_stats));
         bytes += length;
         bytes_left = bytes_left.saturating_sub(ROW_OVERHEAD_BYTES + length);
         if bytes_left == 0 {

@@ -24,8 +24,8 @@ pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
             return Ok(LockPage { locks, next: Some(key.into()) });
         }
         // Skip keys outside all replicas: the rows of a removed replica keep their locks until they are deleted.
-        if let Some(head) = RowHeader::read(view, &key)?
-            && let Some((owner, _)) = head.row.writer()
+        if let Some(header) = RowHeader::read(view, &key)?
+            && let Some((owner, _)) = header.row.writer()
             && replicas.iter().any(|replica| replica.shard.range.contains(&key))
         {
             bytes += key.len() + owner.primary.len();

@@ -1,5 +1,5 @@
-//! The main loop interface of a store: `step`, `ready` and `advance`. Each turn fills one write batch for all shards
-//! that have work.
+//! The main loop interface of a store: `step`, `ready` and `advance`. Each ready cycle fills one write batch for all
+//! shards that have work.
 
 use std::collections::VecDeque;
 
@@ -22,15 +22,16 @@ use crate::{
     wire::RaftMessage,
 };
 
-/// The maximum bytes of old log entries that one turn reads for lagging followers, across all shards.
+/// The maximum bytes of old log entries that one ready cycle reads for lagging followers, across all shards.
 const TURN_LOG_BYTES_MAX: Threshold<u64> = threshold!("turn-log-bytes", 2 << 20);
-/// The maximum bytes of existing rows that one turn reads to apply entries, across all shards. This also bounds the
-/// batch, which may receive a copy of each row.
+/// The maximum bytes of existing rows that one ready cycle reads to apply entries, across all shards. This also bounds
+/// the batch, which may receive a copy of each row.
 const TURN_ROW_BYTES_MAX: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
-/// A turn reads at most this many times `raft.batch-bytes-max` of existing rows, so a small setting keeps turns short.
+/// The bytes of existing rows that a ready cycle reads are also limited to `raft.batch-bytes-max` times this factor, so
+/// that a small setting keeps ready cycles short.
 const TURN_ROW_BYTES_FACTOR: u64 = 64;
 
-/// State that is carried between the phases of a turn, and from one turn to the next.
+/// State that is carried between the phases of a ready cycle, and from one ready cycle to the next.
 #[derive(Default)]
 pub(super) struct TurnState {
     /// Shards whose raft group wrote to the current batch. Empty between `advance` and the next `ready`.
@@ -40,12 +41,12 @@ pub(super) struct TurnState {
     /// Entries that local leaders have appended but that are not durable yet. Each item holds the batch number, the
     /// shard, and the term and index of the last entry.
     unsynced: VecDeque<(u64, ShardId, (u64, u64))>,
-    /// The remaining bytes of existing rows that this turn may read to apply entries.
+    /// The remaining bytes of existing rows that this ready cycle may read to apply entries.
     row_bytes_left: u64,
-    /// The shard that exhausted the row read budget in the last turn. The next turn starts with the shards after it, so
-    /// that no shard starves.
+    /// The shard that exhausted the row read budget in the last ready cycle. The next ready cycle starts with the
+    /// shards after it, so that no shard starves.
     budget_exhausted_by: Option<ShardId>,
-    /// Bytes of read results produced in this turn, counted against [`super::StoreConfig::response_bytes_max`].
+    /// Bytes of read results produced in this ready cycle, counted against [`super::StoreConfig::response_bytes_max`].
     pub response_bytes: u64,
 }
 
@@ -66,19 +67,19 @@ impl Store {
                 self.record_cluster_version(orders.version);
                 self.apply_settings(*orders.settings);
                 orders.create.into_iter().for_each(|shard| self.create_first_replica(shard));
-                self.jobs.recoveries.set_searched_shards(orders.sought_shards);
+                self.jobs.recoveries.set_shards_without_quorum(orders.sought_shards);
                 orders.recover.into_iter().for_each(|recovery| self.recover(recovery));
             }
             Input::ShardOrders(orders) => self.execute_orders(orders),
             Input::SplitIds { shard, ids } => self.jobs.splits.on_ids(shard, ids, &self.replicas, &mut self.cx),
             Input::RemovedByPeer(removal) => self.on_removal_from_peer(removal),
             Input::RemovedByProphet(removal) => self.on_removal(removal, None),
-            Input::OrphansServed(served) => self.cx.keys.served_orphans.extend(served),
+            Input::OrphansServed(served) => self.cx.keys.orphans_served_elsewhere.extend(served),
             Input::Alive { store, without, wall_clock } => self.on_alive(store, without, wall_clock),
             Input::Fullness(store, fullness) => self.peers.full.record(store, fullness, self.peers.liveness.ticks),
             Input::Confirm { store, confirmations } => self.queue_confirmations(store, confirmations),
             Input::Read(result) => self.on_read_result(*result),
-            Input::ConsistentSnapshot(ticket, cut, step) => self.step_consistent_snapshot(ticket, cut, *step),
+            Input::ConsistentSnapshot(ticket, snapshot_id, step) => self.step_consistent_snapshot(ticket, snapshot_id, *step),
             Input::WritePauseTimer { snapshot, has_expired } => {
                 let must_end = self.jobs.consistent_snapshots.on_pause_timer(snapshot, has_expired);
                 if must_end {
@@ -95,14 +96,15 @@ impl Store {
             }
             Input::HealthReport(ticket) => self.send_health_report(ticket),
             Input::CorruptValues(values) => self.set_corrupt_values(values),
-            Input::StatsMismatch(shard) => self.quarantine(shard, "its rows are not those that it has counted".into()),
+            Input::StatsMismatch(shard) => self.quarantine(shard, "stored rows do not match the replica's checksum".into()),
             Input::DiskRequest(ticket, wants_hashes) => self.handle_disk_request(ticket, wants_hashes),
             Input::ReportAllShards => self.report_all_shards(),
             Input::Unreachable(store) => self.on_store_unreachable(store),
             Input::StoreExited(store) => self.on_store_exited(store),
             Input::DiskSpace { capacity, available } => self.set_disk_space(capacity, available),
             Input::TransferLeaderships => {
-                // Log the shard times before this node shuts down, since all other replicas may stop as well.
+                // Write each shard's TTL clock to its log before this node shuts down. All other replicas may stop as
+                // well, and the time since the last logged timestamp would be lost.
                 for replica in self.replicas.iter_mut() {
                     replica.ttl.require_time_logging();
                 }
@@ -133,7 +135,7 @@ impl Store {
     /// Passes an append to its replica after it was throttled to wait for a flush. Unlike [`Self::step_raft`], this
     /// does not throttle it again.
     pub(super) fn step_throttled(&mut self, message: RaftMessage) {
-        let inner = Message::parse_from_carllerche_bytes(&message.message).expect("it was decoded when it came");
+        let inner = Message::parse_from_carllerche_bytes(&message.message).expect("message was decoded before it was throttled");
         self.step_decoded(message, inner);
     }
 
@@ -158,25 +160,25 @@ impl Store {
         }
         let replica = &mut self.replicas[shard];
         replica.record_member_version(&message);
-        replica.exchange_read_time(&mut inner, &mut self.cx);
+        replica.piggyback_shard_time(&mut inner, &mut self.cx);
         let now = self.cx.now;
         let mut fork = None;
         let has_work = self.with_group(shard, |group| {
-            invariant!(group.replica() == message.to.replica, "{shard}: a replica takes the message of another one");
+            invariant!(group.replica() == message.to.replica, "{shard}: message is addressed to another replica");
             group.record_arrival(&inner, now);
             group.step_decoded(&message, inner);
             fork = group.fork();
             group.has_work()
         });
         self.disk.fork = self.disk.fork.or(fork);
-        // A shard with TTLs needs a turn even without raft work, to check for expired keys.
+        // A shard with TTLs needs a ready cycle even without raft work, to check for expired keys.
         if has_work == Some(true) || self.replicas[shard].ttl.has_clock() {
             self.cx.dirty_shards.insert(shard);
         }
     }
 
-    /// Returns whether a call to [`Self::ready`] would have any work to do. That turn must make progress on each kind
-    /// of work listed here, or the driver will busy-loop.
+    /// Returns whether a call to [`Self::ready`] would have any work to do. That ready cycle must make progress on each
+    /// kind of work listed here, or the driver will busy-loop.
     pub fn has_work(&self) -> bool {
         let are_writes_paused = self.jobs.consistent_snapshots.is_paused();
         !self.cx.dirty_shards.is_empty()
@@ -184,13 +186,13 @@ impl Store {
             || !self.lifecycle.pending_creations.is_empty()
             || !self.replicas.in_state(StateKind::Creating).is_empty()
             || self.replicas.removed().next().is_some()
-            || !self.cx.keys.served_orphans.is_empty()
-            || self.jobs.recoveries.has_orders_for_orphans()
+            || !self.cx.keys.orphans_served_elsewhere.is_empty()
+            || self.jobs.recoveries.has_pending_orphan_recoveries()
             || !self.jobs.copy_pacer.is_paused() && self.has_rows_to_copy()
             || self.jobs.outgoing_snapshots.has_work(&self.cx.config, &self.jobs.readers)
             || !are_writes_paused && self.jobs.splits.has_work(&self.jobs.readers)
             || self.jobs.merges.has_work(&self.replicas, &self.jobs.readers, are_writes_paused)
-            || self.jobs.absorptions.has_work(&self.merge_claims())
+            || self.jobs.absorptions.has_work(&self.merge_key_arbiter())
             || self.jobs.ttls.has_work(&self.replicas, &self.jobs.readers)
             || self.jobs.polls.has_work()
             || !are_writes_paused && self.jobs.locks.has_work()
@@ -201,7 +203,8 @@ impl Store {
             || !self.cx.out.is_empty()
     }
 
-    /// Returns whether any leader that took part in the last turn has entries that a quorum has not acknowledged yet.
+    /// Returns whether any leader that took part in the last ready cycle has entries that a quorum has not acknowledged
+    /// yet.
     pub fn awaits_followers(&self) -> bool {
         self.turn
             .in_last_batch
@@ -210,7 +213,7 @@ impl Store {
             .any(|group| group.awaits_followers())
     }
 
-    /// Runs one turn: fills `batch` and returns the messages to send. The caller must commit the batch and call
+    /// Runs one ready cycle: fills `batch` and returns the messages to send. The caller must commit the batch and call
     /// [`Self::advance`] before the next input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<StoreReady, EngineError> {
         assert!(self.turn.in_batch.is_empty(), "ready before advance");
@@ -244,19 +247,19 @@ impl Store {
             self.execute_order(order);
         }
         self.work_on_ttls(&view)?;
-        // Confirm reads only after the removal of overdue keys is proposed, so that no read index precedes such a
-        // removal.
+        // Confirm reads only after the removal of expired keys is proposed. Otherwise a read index could precede the
+        // removal, and the read would return an expired key.
         self.process_confirmations();
 
-        // 3. Prepare the rows that raft groups are waiting for. When a snapshot finishes installing, or a merge is
-        //    granted its keys, the group must run in this same batch.
+        // 3. Prepare the rows that raft groups are waiting for. When a snapshot finishes installing, or the keys for a
+        //    merge are freed, the raft group must run in this same batch.
         self.run_background_copy(batch, Store::stage_incoming_snapshots)?;
         let mut installed = Vec::new();
         self.run_background_copy(batch, |store, batch| {
             installed = store.advance_installations(batch)?;
             Ok(SyncMode::Deferred)
         })?;
-        self.work_on_claims(batch)?;
+        self.free_keys_for_merges(batch)?;
 
         // 4. Run the raft groups, which append and apply entries and respond to requests.
         let read_bytes_max = TURN_LOG_BYTES_MAX.get() / self.cx.dirty_shards.len().max(1) as u64;
@@ -271,10 +274,10 @@ impl Store {
             self.run_shard(shard, read_bytes_max, batch)?;
         }
 
-        // 5. Send raft snapshots and exports. This follows phase 4, which starts new snapshots, and whose reads have
-        //    priority for the response memory.
-        let broken = self.jobs.outgoing_snapshots.work(&self.cx.config, &mut self.jobs.readers, &mut self.cx.out)?;
-        self.quarantine_all(broken);
+        // 5. Send raft snapshots and exports. This follows phase 4, which starts new snapshots, and serves client
+        //    reads, which have priority over exports for the response memory.
+        let failed = self.jobs.outgoing_snapshots.work(&self.cx.config, &mut self.jobs.readers, &mut self.cx.out)?;
+        self.quarantine_all(failed);
         while self.may_read_page()
             && let Some((export, pinned)) = self.jobs.exports.next_page_request()
         {
@@ -292,7 +295,7 @@ impl Store {
         //    anyway.
         BlockingMode::Blocking.run(|| self.work_on_recoveries(batch))?;
         self.destroy_removed(batch)?;
-        self.drop_served_orphans(batch);
+        self.drop_orphans_served_elsewhere(batch);
         self.run_background_copy(batch, |store, batch| store.sweep_garbage(batch).map(|()| SyncMode::Deferred))?;
 
         // 7. Report the results of the earlier phases. Read confirmations are sent after the appends, so that a
@@ -313,12 +316,12 @@ impl Store {
     fn run_group(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(replica) = self.replicas.get_mut(shard) else { return Ok(()) };
         let Some(group) = replica.active_mut() else { return Ok(()) };
-        group.start_direct_round(|store, question| {
-            self.peers.confirmations.outgoing.entry(store).or_default().push(question)
+        group.start_direct_round(|store, request| {
+            self.peers.confirmations.outgoing.entry(store).or_default().push(request)
         });
         if let Some(reads) = group.take_reads_if_idle() {
-            if let Some(why) = self.serve_reads(shard, reads, batch.view(), true)? {
-                self.quarantine(shard, why);
+            if let Some(reason) = self.serve_reads(shard, reads, batch.view(), true)? {
+                self.quarantine(shard, reason);
             }
             return Ok(());
         }
@@ -328,7 +331,7 @@ impl Store {
         if self.jobs.readers.is_enabled() {
             group.enable_cold_deferral();
         }
-        // Write into a separate part of the batch, so that the changes can be discarded if the group fails.
+        // Open an undo scope in the batch, so that the group's writes can be discarded if it fails.
         batch.begin_undo_scope();
         let ready = catch_replica_fault(|| group.has_work().then(|| group.ready(batch)).transpose())?;
         batch.end_undo_scope(ready.is_ok());
@@ -343,21 +346,21 @@ impl Store {
                     self.reports.status.mark_dirty(shard);
                 }
                 self.turn.in_batch.push(shard);
-                let has_claim = group.pending_claim().is_some();
+                let awaits_merge_keys = group.pending_claim().is_some();
                 let miss = group.take_cache_miss();
                 let log_miss = group.take_log_miss();
                 if group.stalled_key().is_some() {
                     self.disk.corruption.stalled.insert(shard);
                 }
                 if group.machine().is_some_and(KvMachine::has_pending_range_work) {
-                    self.jobs.unsettled_shards.insert(shard);
+                    self.jobs.shards_with_range_work.insert(shard);
                 }
                 if let Some(appended) = replica.record_changes() {
                     self.jobs.copy_pacer.record_client_activity(self.cx.now);
                     self.jobs.history_budget.charge(shard, appended, &mut self.replicas, &self.cx.config);
                 }
-                if has_claim {
-                    self.jobs.absorptions.record_claim(shard);
+                if awaits_merge_keys {
+                    self.jobs.absorptions.record_waiting_replica(shard);
                 }
                 if let Some(miss) = miss {
                     self.prefetch_entries(shard, miss, batch.view());
@@ -368,7 +371,7 @@ impl Store {
                 self.jobs.polls.mark_dirty(shard);
                 self.handle_group_ready(shard, ready, batch)?;
             }
-            Err(why) => self.quarantine(shard, why),
+            Err(reason) => self.quarantine(shard, reason),
         }
         Ok(())
     }
@@ -412,14 +415,14 @@ impl Store {
         self.jobs.ttls.begin_scan(replica, &self.cx);
         replica.revalidate_queues(&mut self.cx);
         ready.events.into_iter().try_for_each(|event| self.handle_event(shard, event, batch))?;
-        // Do these steps last, because they may quarantine the replica. The group's output is already in the batch and
-        // stays valid.
+        // Start snapshots and handle corruption last, because both may quarantine the replica. The group's output is
+        // already in the batch and stays valid.
         for snapshot in snapshots {
             if let Err(to) = self.jobs.outgoing_snapshots.begin(snapshot, batch.view(), &mut self.cx) {
                 self.end_snapshot(to, false);
             }
         }
-        corruption.into_iter().for_each(|why| self.quarantine(shard, why));
+        corruption.into_iter().for_each(|reason| self.quarantine(shard, reason));
         Ok(())
     }
 
@@ -439,7 +442,7 @@ impl Store {
         for token in reads {
             match self.serve_read(token, &rows, is_view_current) {
                 Ok(response) => self.cx.out.send_before_commit.extend(response),
-                Err(EngineError::CorruptRow(why)) => corruption = Some(why),
+                Err(EngineError::CorruptRow(reason)) => corruption = Some(reason),
                 Err(error) => return Err(error),
             }
         }
@@ -452,7 +455,7 @@ impl Store {
         match event {
             Event::DescriptorChanged { shard, removed } => {
                 self.cx.keys.hold(id, &shard.range);
-                let group = self.replicas.group(id).expect("it has just applied something");
+                let group = self.replicas.group(id).expect("replica exists after applying an entry");
                 let is_newest = group.machine().is_some_and(|machine| machine.shard().epoch == shard.epoch);
                 let replica = group.replica();
                 let voters = is_newest.then(|| group.voters());
@@ -462,7 +465,7 @@ impl Store {
             }
             Event::Split { left, right } => self.on_split_applied(left, *right, batch),
             Event::Frozen(shard) => {
-                let replica = self.replicas.group(id).expect("it has just applied something").replica();
+                let replica = self.replicas.group(id).expect("replica exists after applying an entry").replica();
                 self.cx.out.trace_events.push(TraceEvent::Frozen { replica, shard });
                 Ok(())
             }
@@ -477,8 +480,8 @@ impl Store {
     /// waiting for that commit.
     pub fn advance(&mut self) -> Vec<Send> {
         let mut sends = Vec::new();
-        let turned = std::mem::take(&mut self.turn.in_batch);
-        for &shard in &turned {
+        let written_shards = std::mem::take(&mut self.turn.in_batch);
+        for &shard in &written_shards {
             let Some((released, has_work)) = self.with_group(shard, |group| (group.advance(), group.has_work())) else {
                 continue;
             };
@@ -487,9 +490,9 @@ impl Store {
                 self.cx.dirty_shards.insert(shard);
             }
         }
-        self.assert_invariants(&turned);
-        self.continue_sweeping();
-        self.turn.in_last_batch = turned;
+        self.assert_invariants(&written_shards);
+        self.continue_tombstone_sweeps();
+        self.turn.in_last_batch = written_shards;
         sends
     }
 

@@ -1,13 +1,12 @@
-//! The left shard's side of a merge. Before applying an `Absorb` that takes effect, each replica *claims* the right
-//! shard's keys, and waits until its store has freed them. The leader confirms the merge once all members have applied
-//! it.
+//! The left shard's side of a merge. Before applying an `Absorb` that takes effect, each replica pauses until its store
+//! has freed the right shard's keys. The leader confirms the merge once all members have applied it.
 //!
 //! Invariants:
 //! - the store itself destroys the older owners of the keys, so that no merge waits for Prophet. A committed `Absorb`
 //!   proves that those shards no longer exist, whereas a newer owner may be alive (story
 //!   `a_late_merge_destroys_no_newer_shard`);
-//! - a shard is not split before its merge is confirmed, because the new shard would block a lagging member from
-//!   claiming the keys forever (story `no_split_until_all_members_have_merged`).
+//! - a shard is not split before its merge is confirmed, because the new shard would block a lagging member from taking
+//!   over the keys forever (story `no_split_until_all_members_have_merged`).
 
 use std::collections::BTreeMap;
 
@@ -30,43 +29,44 @@ use crate::{
 pub struct Absorptions {
     /// Shards whose replica is waiting for this store to free the keys of the right shard that it absorbs. The value is
     /// the right shard for which a trace event was last emitted.
-    claims: BTreeMap<ShardId, Option<ShardId>>,
+    waiting: BTreeMap<ShardId, Option<ShardId>>,
 }
 
 impl Absorptions {
     pub fn len(&self) -> usize {
-        self.claims.len()
+        self.waiting.len()
     }
 
     /// Records that the replica of `shard` has paused before an `Absorb` entry, and is waiting for this store to free
     /// the absorbed shard's keys.
-    pub fn record_claim(&mut self, shard: ShardId) {
-        self.claims.entry(shard).or_default();
+    pub fn record_waiting_replica(&mut self, shard: ShardId) {
+        self.waiting.entry(shard).or_default();
     }
 
     /// Returns the shards whose replicas are still waiting for the keys of a merge, and stops tracking the others.
-    pub fn shards_with_claims(&mut self, replicas: &Replicas) -> Vec<ShardId> {
-        self.claims.retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.pending_claim().is_some()));
-        self.claims.keys().copied().collect()
+    pub fn waiting_shards(&mut self, replicas: &Replicas) -> Vec<ShardId> {
+        self.waiting.retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.pending_claim().is_some()));
+        self.waiting.keys().copied().collect()
     }
 
     /// Emits a trace event, only once, that `shard` is waiting for the keys of `right`.
-    pub fn trace_claim(&mut self, shard: ShardId, right: &Shard, out: &mut StoreReady) {
-        let reported = self.claims.get_mut(&shard).expect("it is listed as claiming");
+    pub fn trace_wait(&mut self, shard: ShardId, right: &Shard, out: &mut StoreReady) {
+        let reported = self.waiting.get_mut(&shard).expect("shard is waiting for merge keys");
         if reported.replace(right.id) != Some(right.id) {
             out.trace_events.push(TraceEvent::Merging { shard, right: right.clone() });
         }
     }
 
-    /// Returns whether the next turn can grant a waiting replica the keys of its merge, or destroy their old owners.
+    /// Returns whether a replica that is waiting to apply a merge can make progress: either the absorbed shard's keys
+    /// are free, or the replicas that still own them can be destroyed.
     #[inline]
-    pub fn has_work(&self, claims: &MergeClaims) -> bool {
-        let may_go_on = |shard, right| claims.are_keys_free(shard, right) || !claims.old_owners(right).is_empty();
-        self.claims.keys().any(|shard| claims.claim_of(*shard).is_some_and(|right| may_go_on(*shard, right)))
+    pub fn has_work(&self, arbiter: &MergeKeyArbiter) -> bool {
+        let can_proceed = |shard, right| arbiter.are_keys_free(shard, right) || !arbiter.old_owners(right).is_empty();
+        self.waiting.keys().any(|shard| arbiter.awaited_right_shard(*shard).is_some_and(|right| can_proceed(*shard, right)))
     }
 }
 
-/// The leader's confirmation of a merge.
+/// Tracks which members have applied a merge, so that the leader knows when to confirm it.
 impl Replica {
     /// Records the epoch version of the sender of `message`, if a merge is waiting for confirmation.
     #[inline]
@@ -77,10 +77,10 @@ impl Replica {
         }
     }
 
-    /// Returns whether all members of the shard have applied the merge that resulted in the descriptor `grown`. The
+    /// Returns whether all members of the shard have applied the merge that resulted in the descriptor `merged`. The
     /// first call starts tracking the epochs in their messages.
-    pub fn have_all_members_merged(&mut self, grown: &Shard, leader: StoreId) -> bool {
-        let Shard { epoch, peers, .. } = grown;
+    pub fn have_all_members_merged(&mut self, merged: &Shard, leader: StoreId) -> bool {
+        let Shard { epoch, peers, .. } = merged;
         let versions = self.member_versions.get_or_insert_default();
         let has_applied = |replica: &ReplicaId| versions.get(replica).is_some_and(|version| *version >= epoch.version);
         let lags = |peer: &Peer| peer.store != leader && !has_applied(&peer.replica);
@@ -90,16 +90,17 @@ impl Replica {
 }
 
 /// Decides whether a replica may take over the keys of a merged shard, and which replicas must be destroyed first.
-pub struct MergeClaims<'a> {
+pub struct MergeKeyArbiter<'a> {
     pub replicas: &'a Replicas,
     pub keys: &'a KeySpace,
     pub recoveries: &'a Recoveries,
 }
 
-impl MergeClaims<'_> {
-    /// Returns the frozen shard whose keys the replica of `shard` is waiting for. Returns `None` during a recovery
-    /// whose plan does not include those keys: such a recovery stops applying the log before the merge.
-    pub fn claim_of(&self, shard: ShardId) -> Option<&Shard> {
+impl MergeKeyArbiter<'_> {
+    /// Returns the right-hand shard of a merge, whose keys the replica of `shard` needs before it can apply that merge.
+    /// Returns `None` during a recovery whose plan does not include those keys: such a recovery stops applying the log
+    /// before the merge.
+    pub fn awaited_right_shard(&self, shard: ShardId) -> Option<&Shard> {
         let group = self.replicas.active(shard)?;
         let is_planned = |right: &&Shard| {
             let mut targets = self.recoveries.targets();
@@ -114,14 +115,15 @@ impl MergeClaims<'_> {
     /// did not plan for.
     pub fn stops_before_merge(&self, shard: ShardId) -> bool {
         self.replicas.active(shard).is_some_and(|group| group.pending_claim().is_some())
-            && self.claim_of(shard).is_none()
+            && self.awaited_right_shard(shard).is_none()
     }
 
-    /// Returns the replicas that overlap `right`, are not newer than it, and can be destroyed now.
+    /// Returns the shards whose local replicas must be destroyed to free the keys of the merged shard `right`: those
+    /// that overlap it, have no newer epoch version, and are not needed by a recovery.
     pub fn old_owners(&self, right: &Shard) -> Vec<ShardId> {
         let version = |owner: ShardId| match self.replicas.state(owner)? {
             ReplicaState::Serving(open) => Some(open.group.machine()?.shard().epoch.version),
-            ReplicaState::Quarantined(bad) if !bad.is_removed && !bad.replica.is_none() => Some(bad.version),
+            ReplicaState::Quarantined(quarantined) if !quarantined.is_removed && !quarantined.replica.is_none() => Some(quarantined.version),
             _ => None,
         };
         planted!(LeaveOldOwners, return Vec::new());
@@ -149,17 +151,17 @@ pub fn precheck_absorb(
     replicas: &Replicas,
 ) -> Option<DataReply> {
     let own = replicas.group(shard)?.machine()?;
-    let sent = if is_status_check { KvMachine::decode(&right.machine).ok() } else { KvMachine::from_frozen(right) };
-    let invalid = |why: &str| Some(DataReply::Refused(Refusal::invalid(why.into())));
-    let Some(right) = sent.as_ref().map(KvMachine::shard).filter(|right| right.is_valid()) else {
-        return invalid("the rows of a frozen shard are not those that it has counted");
+    let right_machine = if is_status_check { KvMachine::decode(&right.machine).ok() } else { KvMachine::from_frozen(right) };
+    let invalid = |reason: &str| Some(DataReply::Refused(Refusal::invalid(reason.into())));
+    let Some(right) = right_machine.as_ref().map(KvMachine::shard).filter(|right| right.is_valid()) else {
+        return invalid("the rows of the frozen shard do not match its checksum");
     };
     let end = &own.shard().range.end;
     match own.has_absorbed(right) {
         true => Some(own.absorbed_response().into()),
         false if !end.is_empty() && *end < right.range.start => Some(RangeReply::Next(end.clone().into()).into()),
         false if is_status_check && replicas.machine_if_leader(shard).is_some() => {
-            invalid("this shard has not absorbed that one")
+            invalid("the left shard has not absorbed the frozen shard")
         }
         false if is_status_check => Some(DataReply::Refused(replicas.to_refusal(shard, Refused::NotLeader))),
         false => None,

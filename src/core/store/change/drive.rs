@@ -2,7 +2,7 @@
 //! histories between replicas when those commands are applied.
 
 use super::{
-    absorb::MergeClaims,
+    absorb::MergeKeyArbiter,
     merge::{self, MergeAction},
     split,
 };
@@ -27,17 +27,18 @@ use crate::{
 impl Store {
     /// Advances the split jobs that are ready: scans their rows and proposes their commands.
     pub(in crate::store) fn work_on_splits(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::with_bytes(split::SLICE_BYTES.get());
+        let mut budget = Budget::with_bytes(split::BUDGET_BYTES.get());
         for shard in self.jobs.splits.runnable_shards() {
             if budget.is_exhausted() {
                 break;
             }
-            // Do not split a shard with a corrupt value. A replica that misses the split needs a snapshot of the new
-            // shard, which cannot be sent while a value is lost. This includes values under repair: they may turn out
-            // to be lost too, and another node may already have reported them as lost.
+            // Do not split a shard with a corrupt value. A replica that misses the split would need a snapshot of the
+            // new shard, and no snapshot can be sent if the value is corrupt on all replicas. Values that are still
+            // being repaired also block the split, because their repair may fail, or may already have failed on another
+            // node.
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
             if let Some((key, _)) =
-                range.and_then(|range| self.disk.corruption.values_in(range).max_by_key(|(_, fate)| *fate))
+                range.and_then(|range| self.disk.corruption.values_in(range).max_by_key(|(_, repair_state)| *repair_state))
             {
                 let refusal = self.disk.corruption.refusal(key);
                 self.jobs.splits.abort(shard, refusal, &mut self.cx);
@@ -45,7 +46,7 @@ impl Store {
             }
             let scanned = self.jobs.splits.view_of(shard).unwrap_or(view).clone();
             let end = range.map(|range| range.end.clone()).unwrap_or_default();
-            let rows = (&scanned, &end[..], split::SLICE_BYTES.get());
+            let rows = (&scanned, &end[..], split::BUDGET_BYTES.get());
             let advance = || self.jobs.splits.advance(&mut self.replicas[shard], view, &mut budget, &mut self.cx);
             match self.jobs.readers.try_background_work(BackgroundWork::Splits, rows, advance).map(Option::flatten) {
                 Ok(Some(command)) => {
@@ -53,7 +54,7 @@ impl Store {
                     self.jobs.splits.on_proposed(shard, token, &mut self.cx);
                 }
                 Ok(None) => {}
-                Err(EngineError::CorruptRow(why)) => self.quarantine(shard, why),
+                Err(EngineError::CorruptRow(reason)) => self.quarantine(shard, reason),
                 Err(EngineError::CorruptValue(key)) => {
                     self.jobs.splits.abort(shard, self.disk.corruption.refusal(&key), &mut self.cx);
                 }
@@ -70,7 +71,7 @@ impl Store {
         mut right: KvMachine,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let parent = self.replicas.group(left.id).expect("it has just applied its split");
+        let parent = self.replicas.group(left.id).expect("replica exists after applying a split");
         let left_id = left.id;
         let replica = parent.replica();
         let is_leader = parent.is_leader();
@@ -88,15 +89,15 @@ impl Store {
         self.replicas[left.id].idle = None;
         let kept = left.range.clone();
         self.cx.out.trace_events.push(TraceEvent::Split { replica, left, right: shard.clone(), is_leader });
-        let here = shard.peer_on(self.cx.id).map(|peer| peer.replica);
+        let local_replica = shard.peer_on(self.cx.id).map(|peer| peer.replica);
         let was_proposed_here = self.jobs.splits.take_proposed_here(shard.id);
         let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);
         let is_quarantined = self.replicas.quarantined(shard.id).is_some();
-        let Some(replica) = here.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
+        let Some(replica) = local_replica.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
             // The new shard's replica was already destroyed, or is quarantined without data, so the rows have no owner.
             self.replicas[left_id].histories.split(&kept, None);
-            let rows = OrphanedRange::new(self.replicas.group(left_id).expect("it has just applied its split"), &right);
+            let rows = OrphanedRange::new(self.replicas.group(left_id).expect("replica exists after applying a split"), &right);
             self.release_rows(&rows, None, batch);
             return Ok(());
         };
@@ -126,20 +127,20 @@ impl Store {
     #[inline]
     pub(in crate::store) fn is_merging(&self, shard: ShardId) -> bool {
         let is_frozen = || self.replicas.group(shard).and_then(Group::machine).is_some_and(KvMachine::is_frozen);
-        self.jobs.merges.has(shard) || self.jobs.unsettled_shards.contains(&shard) && is_frozen()
+        self.jobs.merges.has(shard) || self.jobs.shards_with_range_work.contains(&shard) && is_frozen()
     }
 
     /// Advances the merge jobs that are ready to read their rows. `view` must contain everything that the raft groups
     /// have applied.
     pub(in crate::store) fn work_on_merges(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::with_bytes(merge::SLICE_BYTES.get());
-        let due: Vec<_> =
+        let mut budget = Budget::with_bytes(merge::BUDGET_BYTES.get());
+        let runnable: Vec<_> =
             self.jobs.merges.runnable_shards(&self.replicas, self.jobs.consistent_snapshots.is_paused()).collect();
-        for shard in due {
+        for shard in runnable {
             if budget.is_exhausted() {
                 break;
             }
-            let leader = self.replicas.get(shard).filter(|replica| replica.knows_time());
+            let leader = self.replicas.get(shard).filter(|replica| replica.is_leader_with_valid_clock());
             let time = leader.map(|replica| replica.ttl.time_at(self.cx.now));
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
             let advance = || self.jobs.merges.advance(shard, time, view, &mut budget, &self.replicas, &mut self.cx);
@@ -155,11 +156,11 @@ impl Store {
                     self.jobs.merges.on_proposed(shard, token, &mut self.cx);
                 }
                 Err(EngineError::CorruptValue(_)) => {
-                    self.jobs.merges.abort(shard, "has a damaged value here", &mut self.cx.out);
+                    self.jobs.merges.abort(shard, "has a corrupt value on this store", &mut self.cx.out);
                 }
-                Err(EngineError::CorruptRow(why)) => {
-                    self.jobs.merges.abort(shard, "is damaged here", &mut self.cx.out);
-                    self.quarantine(shard, why);
+                Err(EngineError::CorruptRow(reason)) => {
+                    self.jobs.merges.abort(shard, "has a corrupt row on this store", &mut self.cx.out);
+                    self.quarantine(shard, reason);
                 }
                 Err(error) => return Err(error),
             }
@@ -173,8 +174,8 @@ impl Store {
         let Some(frozen) = self.jobs.merges.on_absorb_response(shard, response, &self.replicas, &mut self.cx) else {
             return;
         };
-        // Keep the frozen shard's version. A peer with another version has missed a split, and holds keys that the left
-        // shard did not take over.
+        // Send the frozen shard's epoch version with the removal. A peer at another version has missed a split, so it
+        // also holds keys that the left shard did not take over, and must keep their rows.
         let epoch = Epoch { version: frozen.epoch.version, ..Epoch::MERGED };
         for peer in frozen.peers {
             let removal = Removal { shard, replica: peer.replica, epoch };
@@ -185,33 +186,33 @@ impl Store {
         }
     }
 
-    pub(in crate::store) fn merge_claims(&self) -> MergeClaims<'_> {
-        MergeClaims { replicas: &self.replicas, keys: &self.cx.keys, recoveries: &self.jobs.recoveries }
+    pub(in crate::store) fn merge_key_arbiter(&self) -> MergeKeyArbiter<'_> {
+        MergeKeyArbiter { replicas: &self.replicas, keys: &self.cx.keys, recoveries: &self.jobs.recoveries }
     }
 
-    /// Frees the key ranges that replicas need to apply a merge. Each replica that is granted its keys runs in this
-    /// same batch.
-    pub(in crate::store) fn work_on_claims(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+    /// Frees the key ranges that replicas need to apply a merge. A replica whose keys are free applies its merge in the
+    /// same write batch.
+    pub(in crate::store) fn free_keys_for_merges(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
-        for shard in self.jobs.absorptions.shards_with_claims(&self.replicas) {
-            let Some(right) = self.merge_claims().claim_of(shard).cloned() else { continue };
-            let owners = self.merge_claims().old_owners(&right);
+        for shard in self.jobs.absorptions.waiting_shards(&self.replicas) {
+            let Some(right) = self.merge_key_arbiter().awaited_right_shard(shard).cloned() else { continue };
+            let owners = self.merge_key_arbiter().old_owners(&right);
             probe!(SplitsAndMerges, !owners.is_empty(), "a store destroys the replica of a shard that is merged");
-            self.jobs.absorptions.trace_claim(shard, &right, &mut self.cx.out);
+            self.jobs.absorptions.trace_wait(shard, &right, &mut self.cx.out);
             owners.into_iter().for_each(|owner| self.mark_removed(owner, Some(right.range.clone())));
             for owner in self.jobs.incoming_snapshots.older_overlapping(&right) {
                 self.jobs.incoming_snapshots.abort(owner, &mut self.cx.keys);
             }
-            if !self.merge_claims().are_keys_free(shard, &right) {
+            if !self.merge_key_arbiter().are_keys_free(shard, &right) {
                 continue;
             }
-            // The orphaned rows are deleted below. Do not register their range as garbage, or the merge would have to
-            // wait for that sweep too.
+            // Rows that former replicas left in the merged range are deleted directly below. Do not register their
+            // range as garbage, or the merge would also have to wait for the garbage collector.
             if !self.cx.keys.orphaned_ranges.take(&right.range, None, batch).is_empty() {
                 self.cx.keys.garbage.add_unowned(right.id, batch);
             }
-            // Delete any remaining unowned rows, which a replica with an unreadable range may have left. Usually there
-            // are none, so this blocks for only one lookup.
+            // Delete any rows left in the merged range, for example by a destroyed replica whose key range was
+            // unreadable. Usually there are none, so this blocks on the disk for only one lookup.
             let clear = || delete_within_budget(Table::Data, &right.range.start, &right.range.end, batch, &mut budget);
             if BlockingMode::Blocking.run(clear)?.is_none() {
                 self.with_group(shard, Group::grant_claim);
@@ -221,31 +222,32 @@ impl Store {
         Ok(())
     }
 
-    /// Extends the store's state for `left` after its replica has applied a merge. `revision` is the last revision of
-    /// `right`.
+    /// Extends the key ownership, change history and TTL scan of `left` to the keys of `right`, after the local replica
+    /// has applied their merge. `revision` is the last revision of `right`.
     pub(in crate::store) fn on_merge_applied(&mut self, left: Shard, right: Shard, revision: u64) {
-        let group = self.replicas.group(left.id).expect("it has just applied its merge");
+        let group = self.replicas.group(left.id).expect("replica exists after applying a merge");
         let replica = group.replica();
         let is_leader = group.is_leader();
         self.cx.keys.hold(left.id, &left.range);
-        let grown = &mut self.replicas[left.id];
-        grown.histories.merge(&right.range.start, revision);
-        self.jobs.ttls.scan_from(grown, &right.range.start, &self.cx);
-        // A merge changes the stats, but does not end the idle period.
-        if let Some(idle) = &mut grown.idle {
+        let merged = &mut self.replicas[left.id];
+        merged.histories.merge(&right.range.start, revision);
+        self.jobs.ttls.scan_from(merged, &right.range.start, &self.cx);
+        // A merge changes the shard's stats, which normally counts as activity. Forget the old stats, so that the shard
+        // stays idle and can be merged again.
+        if let Some(idle) = &mut merged.idle {
             idle.stats = None;
         }
         self.cx.out.trace_events.push(TraceEvent::Merged { replica, left, right, is_leader });
     }
 
-    /// Proposes the confirmation of the last merge of `shard`, which this store leads. If that is not possible yet,
-    /// keeps the raft group from quiescing.
+    /// Proposes `ConfirmMerge` for `shard`, which this store leads, once all members have applied its last merge. Until
+    /// then, keeps the raft group awake, so that the members' messages reveal their progress.
     fn confirm_merge(&mut self, shard: ShardId) {
         let replica = &mut self.replicas[shard];
-        let Some(grown) = replica.machine_if_leader().map(KvMachine::shard).cloned() else { return };
-        if replica.have_all_members_merged(&grown, self.cx.id) && !self.jobs.consistent_snapshots.is_paused() {
+        let Some(merged) = replica.machine_if_leader().map(KvMachine::shard).cloned() else { return };
+        if replica.have_all_members_merged(&merged, self.cx.id) && !self.jobs.consistent_snapshots.is_paused() {
             replica.member_versions = None;
-            self.propose(shard, &Command::ConfirmMerge { epoch_version: grown.epoch.version }, Proposer::ConfirmMerge);
+            self.propose(shard, &Command::ConfirmMerge { epoch_version: merged.epoch.version }, Proposer::ConfirmMerge);
         } else {
             self.with_group(shard, Group::wake);
         }
@@ -276,10 +278,10 @@ impl Store {
 
     /// Continues the unfinished merges and range deletions of the shards that this store leads.
     pub(in crate::store) fn finish_pending_changes(&mut self) {
-        for shard in self.jobs.unsettled_shards.clone() {
+        for shard in self.jobs.shards_with_range_work.clone() {
             let machine = self.replicas.group(shard).and_then(Group::machine);
             if !machine.is_some_and(KvMachine::has_pending_range_work) {
-                self.jobs.unsettled_shards.remove(&shard);
+                self.jobs.shards_with_range_work.remove(&shard);
             }
             let Some(replica) = self.replicas.get_mut(shard) else { continue };
             match replica.machine_if_leader() {

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - memory is bounded by limits on the number of replicas, the messages per replica, and the size of a message (test
 //!   `memory_is_bounded`);
-//! - the latest message of each sender and type is kept (test `the_last_of_each_sender_and_kind_waits`);
+//! - the latest message of each sender and type is kept (test `keeps_latest_message_per_sender_and_type`);
 //! - a dropped message only costs time, because its sender retries (check V).
 
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub fn message_type(message: &RaftMessage) -> Option<MessageType> {
 }
 
 /// Returns whether a message is small enough to be a new leader's first append.
-pub fn is_small_enough(message: &RaftMessage) -> bool {
+pub fn could_be_first_append(message: &RaftMessage) -> bool {
     message.message.len() <= APPEND_BYTES_MAX
 }
 
@@ -45,12 +45,12 @@ impl EarlyMessages {
         if !self.0.contains_key(&message.shard) && self.0.len() >= MISSING_REPLICAS_MAX.get() {
             self.0.pop_first();
         }
-        let held = self.0.entry(message.shard).or_default();
-        held.retain(|before| {
+        let buffered = self.0.entry(message.shard).or_default();
+        buffered.retain(|before| {
             before.from.replica != message.from.replica || message_type(before) != message_type(&message)
         });
-        if held.len() < MESSAGES_PER_REPLICA_MAX.get() {
-            held.push(message);
+        if buffered.len() < MESSAGES_PER_REPLICA_MAX.get() {
+            buffered.push(message);
         }
     }
 
@@ -75,26 +75,26 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_each_sender_and_kind_waits() {
-        let mut held = EarlyMessages::default();
+    fn keeps_latest_message_per_sender_and_type() {
+        let mut buffered = EarlyMessages::default();
         let vote = MessageType::MsgRequestVote;
         let append = MessageType::MsgAppend;
         let last = [message(7, 3, vote, 5), message(7, 2, append, 6), message(7, 2, vote, 6)];
-        held.buffer(message(7, 2, vote, 5));
-        last.iter().for_each(|message| held.buffer(message.clone()));
-        assert!(held.take(ShardId(8)).is_empty());
-        assert!(held.take(ShardId(7)) == last);
-        assert!(held.take(ShardId(7)).is_empty());
+        buffered.buffer(message(7, 2, vote, 5));
+        last.iter().for_each(|message| buffered.buffer(message.clone()));
+        assert!(buffered.take(ShardId(8)).is_empty());
+        assert!(buffered.take(ShardId(7)) == last);
+        assert!(buffered.take(ShardId(7)).is_empty());
     }
 
     #[test]
     fn memory_is_bounded() {
-        let mut held = EarlyMessages::default();
+        let mut buffered = EarlyMessages::default();
         for shard in 0..2 * MISSING_REPLICAS_MAX.get() as u64 {
             (0..2 * MESSAGES_PER_REPLICA_MAX.get() as u64)
-                .for_each(|from| held.buffer(message(shard, from, MessageType::MsgRequestVote, 5)));
+                .for_each(|from| buffered.buffer(message(shard, from, MessageType::MsgRequestVote, 5)));
         }
-        assert_eq!(held.0.len(), MISSING_REPLICAS_MAX.get());
-        assert!(held.0.values().all(|messages| messages.len() == MESSAGES_PER_REPLICA_MAX.get()));
+        assert_eq!(buffered.0.len(), MISSING_REPLICAS_MAX.get());
+        assert!(buffered.0.values().all(|messages| messages.len() == MESSAGES_PER_REPLICA_MAX.get()));
     }
 }

@@ -41,8 +41,8 @@ enum CheckProgress {
 pub struct LastCopyChecks(BTreeMap<ShardId, LastCopyCheck>);
 
 impl LastCopyChecks {
-    /// Returns whether the scan for the removal `order` has finished. If not, starts or resumes the scan, and relies on
-    /// Prophet to repeat the order.
+    /// Returns whether the leader has verified all its rows, so that it may remove a voter as Prophet's `order`
+    /// demands. If not, starts or resumes the scan, and relies on Prophet to repeat the order.
     pub fn may_remove(&mut self, order: ShardOrder, now: Instant) -> bool {
         let ShardOrder { shard, conf_ver, .. } = order;
         let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
@@ -56,8 +56,8 @@ impl LastCopyChecks {
         false
     }
 
-    /// Continues the scans within one turn's budget. Returns the orders whose scan has just finished, except those that
-    /// are old enough that Prophet may have cancelled them.
+    /// Continues the scans within one ready cycle's budget. Returns Prophet's removal orders whose scan has just
+    /// finished. An order that was last received over a tick ago is omitted, because Prophet may have cancelled it.
     pub fn work(
         &mut self,
         view: &View,
@@ -65,12 +65,12 @@ impl LastCopyChecks {
         replicas: &Replicas,
         cx: &Context,
     ) -> Result<Vec<ShardOrder>, EngineError> {
-        let mut due = Vec::new();
+        let mut ready_orders = Vec::new();
         self.0.retain(|shard, _| replicas.machine_if_leader(*shard).is_some());
         let mut budget = Budget::with_bytes(cx.config.snapshot_chunk_bytes);
         for (shard, check) in &mut self.0 {
             let CheckProgress::ResumeAt(from) = &check.progress else { continue };
-            let range = &replicas.descriptor(*shard).expect("it is led here").range;
+            let range = &replicas.descriptor(*shard).expect("leader has a descriptor").range;
             let from = from.max(&range.start);
             let read = || {
                 if !range.contains(from) {
@@ -88,26 +88,26 @@ impl LastCopyChecks {
             };
             let rows = (view, &range.end[..], cx.config.snapshot_chunk_bytes);
             check.progress =
-                match readers.try_background_work(BackgroundWork::LastCopies, rows, || catch_replica_fault(read)) {
+                match readers.try_background_work(BackgroundWork::LastCopyChecks, rows, || catch_replica_fault(read)) {
                     Ok(None) => break,
                     Ok(Some(Ok(progress))) => progress,
                     Ok(Some(Err(_))) => CheckProgress::Paused(from.clone()),
                     Err(EngineError::CorruptValue(key)) => CheckProgress::Paused(key.into()),
                     Err(error) => return Err(error),
                 };
-            let (order, came) = check.order;
-            if matches!(check.progress, CheckProgress::Done) && cx.now.since(came) < cx.config.group.tick {
-                due.push(order);
+            let (order, received_at) = check.order;
+            if matches!(check.progress, CheckProgress::Done) && cx.now.since(received_at) < cx.config.group.tick {
+                ready_orders.push(order);
             }
         }
-        Ok(due)
+        Ok(ready_orders)
     }
 
-    /// Returns whether a scan can continue in the next turn.
+    /// Returns whether a scan can continue in the next ready cycle.
     #[inline]
     pub fn has_work(&self, readers: &Readers) -> bool {
         !self.0.is_empty()
-            && !readers.is_prefetching(BackgroundWork::LastCopies)
+            && !readers.is_prefetching(BackgroundWork::LastCopyChecks)
             && self.0.values().any(|check| matches!(check.progress, CheckProgress::ResumeAt(_)))
     }
 }

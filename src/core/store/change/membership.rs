@@ -84,16 +84,17 @@ impl Store {
     /// Handles a message for a replica that does not exist on this store. If the sender is a leader or a candidate,
     /// creates the replica without data.
     ///
-    /// A candidate may need the replica's vote, and no split may ever create the replica, because the parent may have
-    /// skipped the split by installing a later snapshot. Voting with an empty log is safe, since the replica has never
-    /// acknowledged an entry. Messages for destroyed replicas never get here, because of their tombstones.
+    /// A candidate may need the replica's vote. Waiting for a local split to create the replica is not enough: the
+    /// parent shard's replica may have installed a later snapshot, and then never applies the split. Voting with an
+    /// empty log is safe, since the replica has never acknowledged an entry. Messages for destroyed replicas never get
+    /// here, because of their tombstones.
     fn message_for_absent_replica(&mut self, message: &RaftMessage) {
         let RaftMessage { shard, to, epoch, .. } = *message;
         let is_range_free = message.range.as_ref().is_some_and(|range| self.cx.keys.is_free(shard, range));
         let creation = PendingCreation::AwaitingSnapshot { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
         // A new leader's first append may arrive before this store has applied the split, or while it is creating the
         // replica.
-        let is_too_early = early_messages::is_small_enough(message)
+        let is_too_early = early_messages::could_be_first_append(message)
             && (!is_range_free || self.replicas.is_in_state(shard, StateKind::Creating));
         let kind = early_messages::message_type(message);
         if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
@@ -110,7 +111,7 @@ impl Store {
             // Do not create a voter: Prophet is planning the shard's recovery based on the report that this store has
             // no replica.
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote)
-                if self.jobs.recoveries.searched_shards().contains(&shard) => {}
+                if self.jobs.recoveries.shards_without_quorum().contains(&shard) => {}
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {
                 planted!(LoseVoteOnSplit, let is_range_free = true);
                 planted!(CandidateCreatesNoVoter, let is_range_free = false);
@@ -148,17 +149,17 @@ impl Store {
         let Removal { shard, replica, epoch } = removal;
         let was_destroyed = self.was_destroyed(shard, replica);
         if let Some(group) = self.replicas.active(shard) {
-            let is_meant = group.replica() == replica && epoch.conf_ver > group.conf_ver();
-            planted!(HonourAnyDestroy, let is_meant = true);
+            let is_target = group.replica() == replica && epoch.conf_ver > group.conf_ver();
+            planted!(HonourAnyDestroy, let is_target = true);
             planted!(ReadAfterRemoval if was_destroyed, return);
-            if is_meant {
+            if is_target {
                 self.mark_removed(shard, copied);
             }
         } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
-            // If the local replica's id is unreadable, accept the removal: it refers either to that replica or to a
-            // newer one.
-            let is_meant = quarantined.replica == replica || quarantined.replica.is_none();
-            if is_meant && !was_destroyed && epoch.conf_ver > quarantined.first_conf_ver {
+            // If the local replica's id is unreadable, accept any removal for this shard. A store has one replica per
+            // shard, so the removal refers either to the local replica or to a newer one.
+            let is_target = quarantined.replica == replica || quarantined.replica.is_none();
+            if is_target && !was_destroyed && epoch.conf_ver > quarantined.first_conf_ver {
                 probe!(Membership, "a quarantined replica hears of its removal");
                 quarantined.replica = replica;
                 self.mark_removed(shard, copied);
@@ -189,21 +190,22 @@ impl Store {
             // committed, and may need its vote. A leader therefore stays until the next leader or Prophet reports the
             // removal.
             if !group.is_leader() && !self.is_fenced(removed.replica) {
-                // Only a known leader proves another copy. After a restart, the entry may be replayed from the local
-                // log while the peers are long gone.
+                // Assume that the rows have another copy only if the group knows a leader. After a restart, the removal
+                // may be replayed from the local log when the peers no longer exist.
                 let has_leader = !group.leadership().0.is_none();
                 self.mark_removed(shard, has_leader.then(KeyRange::all));
             }
         } else if group.is_leader() {
             planted!(LingeringLearner if removed.role == crate::types::PeerRole::Learner, return);
-            let epoch = group.machine().expect("its descriptor just changed").shard().epoch;
+            let epoch = group.machine().expect("replica has data after a membership change").shard().epoch;
             let removal = Removal { shard, replica: removed.replica, epoch };
             self.cx.out.send_after_commit.push(Send::Removed { to: removed.store, removal });
         }
     }
 
-    /// Moves the next membership check forward. Used when a local replica blocks the keys of another shard: it may be
-    /// left over from a merge, which only Prophet knows.
+    /// Schedules an early check with Prophet that the local replicas are still members of their shards. Used when a
+    /// local replica occupies keys that another shard needs: its own shard may have been merged away, which only
+    /// Prophet can tell.
     pub(in crate::store) fn check_membership_soon(&mut self) {
         self.reports.timers.membership_check =
             self.reports.timers.membership_check.min(self.cx.now + self.shard_heartbeat_interval());
@@ -227,7 +229,7 @@ impl Store {
             all.map(|(shard, group)| MembershipQuery { shard, replica: group.replica(), conf_ver: group.conf_ver() });
         let queries: Vec<_> = queries.chain(self.replicas.quarantined_member_queries()).collect();
         // Check again soon: replicas from before a restore occupy the space that their successors need.
-        if queries.iter().any(|ask| self.is_fenced(ask.replica)) {
+        if queries.iter().any(|query| self.is_fenced(query.replica)) {
             self.check_membership_soon();
         }
         planted!(LingeringLearner, return);
@@ -242,8 +244,8 @@ impl Store {
 fn is_superseded(ours: &ReplicaState, RaftMessage { to, epoch, .. }: &RaftMessage) -> bool {
     match ours {
         ReplicaState::AwaitingSnapshot(open) | ReplicaState::Serving(open) => epoch.conf_ver > open.group.conf_ver(),
-        ReplicaState::Quarantined(bad) => {
-            !bad.replica.is_none() && to.replica > bad.replica && epoch.conf_ver > bad.first_conf_ver
+        ReplicaState::Quarantined(quarantined) => {
+            !quarantined.replica.is_none() && to.replica > quarantined.replica && epoch.conf_ver > quarantined.first_conf_ver
         }
         ReplicaState::Creating(_) | ReplicaState::Installing(..) | ReplicaState::Removing(..) => false,
     }

@@ -30,8 +30,9 @@ use crate::{
     wire::{DataReply, FrozenShard, Op, RangeReply, Refusal, RefusalCause},
 };
 
-/// The bytes of rows that merges read per turn, exceeded only to finish a shard.
-pub const SLICE_BYTES: Threshold<u64> = threshold!("merge-slice-bytes", 256 << 10);
+/// The maximum bytes of rows that all merges together read per ready cycle. A shard that is already being read is
+/// finished even if it exceeds the limit.
+pub const BUDGET_BYTES: Threshold<u64> = threshold!("merge-slice-bytes", 256 << 10);
 /// The bytes counted per row in addition to its key and content.
 const ROW_OVERHEAD_BYTES: usize = 8;
 /// How long a merge that an administrator requested may hold back new writes while pending ones drain, before the shard
@@ -43,13 +44,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 enum MergeStage {
-    /// The store's next turn checks that the shard is small enough to merge.
+    /// The store's next ready cycle checks that the shard is small enough to merge.
     CheckingSize,
     /// Waiting for the outcome of the `Freeze` proposal with this token.
     Freezing(u64),
-    /// The store's next turn sends the frozen shard to its left neighbour.
+    /// The store's next ready cycle sends the frozen shard to its left neighbour.
     Sending,
-    /// Waiting for the left neighbour's response.
+    /// The frozen shard's rows were sent to its left neighbour, whose response is pending.
     Sent,
     /// Waiting for the retry delay before sending again.
     BackingOff,
@@ -60,7 +61,8 @@ struct MergeJob {
     stage: MergeStage,
     /// The time at which the current stage began.
     since: Instant,
-    /// A copy of the shard's last state machine, because the local replica may be destroyed before the job finishes.
+    /// The shard's last known state machine. The job keeps a copy because the local replica may be destroyed before the
+    /// job finishes.
     machine: KvMachine,
     /// The time at which the left shard first reported that it has the rows.
     absorbed_at: Option<Instant>,
@@ -105,16 +107,16 @@ impl Merges {
         replicas: &Replicas,
         cx: &Context,
     ) -> Result<(), Refusal> {
-        let group = replicas.group(shard).expect("the caller has looked");
+        let group = replicas.group(shard).expect("caller checked that the replica is open");
         let machine = group.machine().ok_or(RefusalCause::NoSuchShard(shard))?;
         if !group.is_leader() {
-            return Err(RefusalCause::NotLeader(Box::new(route(group).expect("it has a machine"))).into());
+            return Err(RefusalCause::NotLeader(Box::new(route(group).expect("replica has data"))).into());
         }
         if machine.shard().range.start != key {
             return Err(Refusal::invalid(format!("key: no shard begins there; it lies within {shard}")));
         }
         if machine.has_deleted_ranges() || is_splitting {
-            return Err(Refusal::overloaded(format!("{shard} is being split, or sweeps deleted rows")));
+            return Err(Refusal::overloaded(format!("{shard} is being split, or is still deleting a range")));
         }
         self.begin(shard, Some(ticket), replicas, cx);
         Ok(())
@@ -139,33 +141,34 @@ impl Merges {
         ticket.into_iter().for_each(|ticket| out.reply(ticket, reply.clone()));
     }
 
-    /// Drops the job of `shard`, and responds to the administrator with `why`. If the shard is already frozen, the
+    /// Drops the job of `shard`, and responds to the administrator with `reason`. If the shard is already frozen, the
     /// merge still completes later.
-    pub fn abort(&mut self, shard: ShardId, why: &str, out: &mut StoreReady) {
+    pub fn abort(&mut self, shard: ShardId, reason: &str, out: &mut StoreReady) {
         let reply = match self.jobs.get(&shard).map(|job| &job.stage) {
-            Some(MergeStage::CheckingSize) => DataReply::Refused(Refusal::unavailable(format!("{shard} {why}"))),
-            _ => DataReply::Unknown(format!("{shard} {why}; if it is frozen, the merge goes on")),
+            Some(MergeStage::CheckingSize) => DataReply::Refused(Refusal::unavailable(format!("{shard} {reason}"))),
+            _ => DataReply::Unknown(format!("{shard} {reason}; if it is already frozen, the merge will still complete")),
         };
         self.respond(shard, reply, out);
         self.jobs.remove(&shard);
     }
 
-    /// Returns the shards whose merge jobs can advance in this turn. An administrator's job first waits for pending
-    /// writes, which would turn the `Freeze` into a no-op.
+    /// Returns the shards whose merge jobs can advance in this ready cycle. A merge that an administrator requested
+    /// first waits until all pending writes are applied, because a write that changes the shard's stats makes the
+    /// `Freeze` command a no-op.
     pub fn runnable_shards(&self, replicas: &Replicas, are_writes_paused: bool) -> impl Iterator<Item = ShardId> {
         let has_writes = |shard| {
             replicas.group(shard).is_some_and(|group| group.is_leader() && group.fully_applied_position().is_none())
         };
-        let due = self.jobs.iter().filter(move |(shard, job)| match job.stage {
+        let runnable = self.jobs.iter().filter(move |(shard, job)| match job.stage {
             MergeStage::CheckingSize => !are_writes_paused && (job.ticket.is_none() || !has_writes(**shard)),
             MergeStage::Sending => true,
             MergeStage::Freezing(_) | MergeStage::Sent | MergeStage::BackingOff => false,
         });
-        due.map(|(shard, _)| *shard)
+        runnable.map(|(shard, _)| *shard)
     }
 
     /// Advances the merge job of `shard`: checks the shard's size, or sends its rows once it is frozen. `time` is the
-    /// shard time, or `None` if the leader does not know it yet.
+    /// reading of the shard's TTL clock, or `None` if the leader does not know it yet.
     pub fn advance(
         &mut self,
         shard: ShardId,
@@ -176,7 +179,7 @@ impl Merges {
         cx: &mut Context,
     ) -> Result<MergeAction, EngineError> {
         let job = &self.jobs[&shard];
-        assert!(matches!(job.stage, MergeStage::CheckingSize | MergeStage::Sending), "{shard}: its merge is not due");
+        assert!(matches!(job.stage, MergeStage::CheckingSize | MergeStage::Sending), "{shard}: merge job is not runnable");
         if job.absorbed_at.is_some() {
             let right = FrozenShard { machine: job.machine.encode_metadata().into(), rows: Vec::new() };
             self.send_frozen(shard, right, true, cx);
@@ -186,20 +189,20 @@ impl Merges {
         let Some(machine) =
             replicas.machine_if_leader(shard).filter(|own| own.shard().epoch.version == version).cloned()
         else {
-            self.abort(shard, "has another leader or range", &mut cx.out);
+            self.abort(shard, "has changed its leader or key range", &mut cx.out);
             return Ok(MergeAction::Done);
         };
         let is_pinned = || machine.is_pinned() || cx.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
-        let stays = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
-        planted!(MergePinned, let stays = false);
-        if stays {
-            self.abort(shard, "has the boundary of an administrator", &mut cx.out);
+        let must_keep_boundary = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
+        planted!(MergePinned, let must_keep_boundary = false);
+        if must_keep_boundary {
+            self.abort(shard, "starts at a boundary that an administrator has pinned", &mut cx.out);
             return Ok(MergeAction::Done);
         }
         let bytes_max = if machine.is_frozen() { usize::MAX } else { FrozenShard::BYTES_MAX as usize };
-        let Some(rows) = rows_of(view, &machine.shard().range, bytes_max, budget)? else {
-            let why = format!("{shard} has over {bytes_max} bytes of rows; only a smaller shard is merged");
-            self.respond(shard, DataReply::Refused(Refusal::invalid(why)), &mut cx.out);
+        let Some(rows) = read_all_rows(view, &machine.shard().range, bytes_max, budget)? else {
+            let reason = format!("{shard} has over {bytes_max} bytes of rows, and is too large to merge");
+            self.respond(shard, DataReply::Refused(Refusal::invalid(reason)), &mut cx.out);
             self.jobs.remove(&shard);
             return Ok(MergeAction::TooLarge);
         };
@@ -214,9 +217,9 @@ impl Merges {
         copy.advance_frozen(time);
         let right = FrozenShard { machine: copy.encode_metadata().into(), rows };
         if KvMachine::from_frozen(&right).is_none() {
-            return Err(EngineError::CorruptRow(format!("the rows of {shard} are not those that it has counted")));
+            return Err(EngineError::CorruptRow(format!("the rows of {shard} do not match its checksum")));
         }
-        self.jobs.get_mut(&shard).expect("looked at just now").machine = machine;
+        self.jobs.get_mut(&shard).expect("merge job exists").machine = machine;
         self.send_frozen(shard, right, false, cx);
         Ok(MergeAction::Done)
     }
@@ -226,7 +229,7 @@ impl Merges {
     pub fn on_proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
         match token {
             Some(token) => self.set_stage(shard, MergeStage::Freezing(token), cx.now),
-            None => self.abort(shard, "takes no proposals just now", &mut cx.out),
+            None => self.abort(shard, "is not accepting proposals right now", &mut cx.out),
         }
     }
 
@@ -239,8 +242,8 @@ impl Merges {
 
     /// Handles the outcome of a `Freeze` proposal.
     pub fn on_outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
-        let is_its = |job: &MergeJob| matches!(job.stage, MergeStage::Freezing(own) if own == token);
-        if !self.jobs.get(&shard).is_some_and(is_its) {
+        let is_awaited = |job: &MergeJob| matches!(job.stage, MergeStage::Freezing(own) if own == token);
+        if !self.jobs.get(&shard).is_some_and(is_awaited) {
             return;
         }
         match outcome {
@@ -258,17 +261,17 @@ impl Merges {
     pub fn on_absorb_response(
         &mut self,
         shard: ShardId,
-        answer: Option<RangeReply>,
+        response: Option<RangeReply>,
         replicas: &Replicas,
         cx: &mut Context,
     ) -> Option<Shard> {
         let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, MergeStage::Sent))?;
-        let is_taken = matches!(answer, Some(RangeReply::Done | RangeReply::Unconfirmed));
-        job.absorbed_at = is_taken.then(|| job.absorbed_at.unwrap_or(cx.now));
+        let is_absorbed = matches!(response, Some(RangeReply::Done | RangeReply::Unconfirmed));
+        job.absorbed_at = is_absorbed.then(|| job.absorbed_at.unwrap_or(cx.now));
         let frozen = replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
-        let unknown = || DataReply::Unknown(format!("{shard} is frozen, and its left neighbour does not answer yet"));
-        self.respond(shard, if is_taken { RangeReply::Done.into() } else { unknown() }, &mut cx.out);
-        if answer != Some(RangeReply::Done) {
+        let unknown = || DataReply::Unknown(format!("{shard} is frozen, but its left neighbour has not responded yet"));
+        self.respond(shard, if is_absorbed { RangeReply::Done.into() } else { unknown() }, &mut cx.out);
+        if response != Some(RangeReply::Done) {
             self.set_stage(shard, MergeStage::BackingOff, cx.now);
             return None;
         }
@@ -279,22 +282,22 @@ impl Merges {
     /// Resumes the jobs whose retry delay has elapsed, and drops those that have timed out. Prophet removes any
     /// replicas that a dropped job leaves behind.
     pub fn tick(&mut self, replicas: &Replicas, cx: &mut Context) {
-        let mut late = Vec::new();
+        let mut timed_out = Vec::new();
         for (shard, job) in &mut self.jobs {
             let is_orphan = job.absorbed_at.is_some_and(|since| cx.now.since(since) > RESPONSE_TIMEOUT);
             match (&job.stage, cx.now.since(job.since)) {
-                _ if is_orphan && replicas.group(*shard).is_none_or(|group| !group.is_leader()) => late.push(*shard),
+                _ if is_orphan && replicas.group(*shard).is_none_or(|group| !group.is_leader()) => timed_out.push(*shard),
                 (MergeStage::BackingOff, age) if age >= RETRY_DELAY => job.stage = MergeStage::Sending,
-                (MergeStage::CheckingSize, age) if age > DRAIN_TIMEOUT => late.push(*shard),
-                (MergeStage::Freezing(_), _) if replicas.group(*shard).is_none() => late.push(*shard),
-                (MergeStage::Sent, age) if age > RESPONSE_TIMEOUT => late.push(*shard),
+                (MergeStage::CheckingSize, age) if age > DRAIN_TIMEOUT => timed_out.push(*shard),
+                (MergeStage::Freezing(_), _) if replicas.group(*shard).is_none() => timed_out.push(*shard),
+                (MergeStage::Sent, age) if age > RESPONSE_TIMEOUT => timed_out.push(*shard),
                 _ => {}
             }
         }
-        late.into_iter().for_each(|shard| self.abort(shard, "was not merged in time", &mut cx.out));
+        timed_out.into_iter().for_each(|shard| self.abort(shard, "was not merged in time", &mut cx.out));
     }
 
-    /// Returns whether a merge job can advance in the next turn.
+    /// Returns whether a merge job can advance in the next ready cycle.
     #[inline]
     pub fn has_work(&self, replicas: &Replicas, readers: &Readers, are_writes_paused: bool) -> bool {
         self.runnable_shards(replicas, are_writes_paused).next().is_some()
@@ -303,7 +306,7 @@ impl Merges {
 }
 
 /// Returns all rows of `range`, or `None` if their size exceeds `bytes_max`.
-fn rows_of(
+fn read_all_rows(
     view: &View,
     range: &KeyRange,
     bytes_max: usize,

@@ -23,8 +23,9 @@ impl Store {
 
     /// Executes one membership or leadership order. There is no response: the next heartbeat shows the effect.
     pub(in crate::store) fn execute_order(&mut self, order: ShardOrder) {
-        // Defer the order while a consistent snapshot has paused writes. A new entry or leader would exclude the shard
-        // from the snapshot, so every attempt would fail during a rebalance.
+        // Defer Prophet's order while a consistent snapshot has paused writes. A shard that gets a new log entry or a
+        // new leader during the pause is excluded from the snapshot, so otherwise every snapshot attempt would fail
+        // during a rebalance.
         if self.jobs.consistent_snapshots.defer_order(order) {
             return;
         }
@@ -39,7 +40,8 @@ impl Store {
         if !group.is_leader() {
             return;
         }
-        // A voter may hold the last intact copy of a value, unless a new voter has already replaced it.
+        // A voter that is removed without a replacement may hold the last intact copy of a value, so the leader
+        // verifies its own rows first. A surplus voter has already been replaced, and needs no such check.
         let is_last = |peer: Peer| {
             let voters = group.voters();
             voters.contains(&peer.replica)

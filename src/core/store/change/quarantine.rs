@@ -12,7 +12,7 @@
 //! Invariants:
 //! - every call that changes a raft group goes through [`crate::store::panic_guard::catch_panic`] (story
 //!   `a_contradiction_costs_one_replica`);
-//! - a failed turn of a group writes nothing, because each group first fills its own part of the batch. Only the
+//! - a failed ready cycle of a group writes nothing, because each group first fills its own part of the batch. Only the
 //!   progress and the record of a snapshot installation are kept, so that it resumes when the replica is reopened
 //!   (story `an_installation_that_raft_cannot_end_is_not_over`);
 //! - a quarantined replica neither sends nor receives snapshots. Its staged rows are deleted, unless an installation
@@ -39,11 +39,11 @@ use crate::{
 };
 
 /// The maximum number of quarantined replicas in one report. The rest are reported once these have been replaced.
-const REPORTED_MAX: usize = 1024;
+const QUARANTINE_REPORT_MAX: usize = 1024;
 
 impl Store {
-    pub(in crate::store) fn quarantine_all(&mut self, broken: Vec<(ShardId, String)>) {
-        broken.into_iter().for_each(|(shard, why)| self.quarantine(shard, why));
+    pub(in crate::store) fn quarantine_all(&mut self, failed: Vec<(ShardId, String)>) {
+        failed.into_iter().for_each(|(shard, reason)| self.quarantine(shard, reason));
     }
 
     /// Quarantines a replica that could not be opened.
@@ -81,14 +81,14 @@ impl Replicas {
     /// Returns the quarantined replicas to list in the store heartbeat, ordered by shard id.
     pub fn quarantined_for_heartbeat(&self) -> Vec<(ShardId, ReplicaId)> {
         let all = self.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.replica));
-        all.take(REPORTED_MAX).collect()
+        all.take(QUARANTINE_REPORT_MAX).collect()
     }
 
     /// Returns the shards that are quarantined here and also have a replica on `store`.
     pub fn quarantined_shared_with(&self, store: StoreId) -> Vec<ShardId> {
         let shared = |quarantined: &Quarantined| quarantined.peers.iter().any(|peer| peer.store == store);
         let all = self.all_quarantined().filter(|(_, quarantined)| shared(quarantined));
-        all.map(|(shard, _)| shard).take(REPORTED_MAX).collect()
+        all.map(|(shard, _)| shard).take(QUARANTINE_REPORT_MAX).collect()
     }
 
     /// Returns the stores that host a peer of any quarantined replica.

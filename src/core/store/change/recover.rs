@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// A shard is considered alive for this many election timeouts after a message from its leader.
-const LIVE_SHARD_ELECTIONS: u32 = 2;
+const LIVE_SHARD_ELECTION_TIMEOUTS: u32 = 2;
 /// The maximum number of live shards without a local replica that are tracked.
 const LIVE_SHARDS_MAX: usize = 1024;
 
@@ -37,10 +37,11 @@ const LIVE_SHARDS_MAX: usize = 1024;
 pub struct Recoveries {
     /// Recoveries that are waiting for their source replica to apply its log, by source shard.
     pending: BTreeMap<ShardId, Recovery>,
-    /// Shards that the next turn rebuilds from an orphaned range, each with the replica that left the range behind.
-    from_orphans: Vec<(ReplicaId, Shard)>,
+    /// Shards that the next ready cycle rebuilds from an orphaned range (rows kept from a former replica), each with
+    /// the id of that former replica.
+    orphan_recoveries: Vec<(ReplicaId, Shard)>,
     /// Shards that have lost their quorum, and for which Prophet is looking for surviving data.
-    searched_shards: Vec<ShardId>,
+    shards_without_quorum: Vec<ShardId>,
     /// Shards without a local replica whose leader recently sent a message. Each has its key range, and the time until
     /// which it is considered alive.
     live_shards: BTreeMap<ShardId, (KeyRange, Instant)>,
@@ -51,8 +52,8 @@ impl Recoveries {
         self.pending.len()
     }
 
-    pub fn has_orders_for_orphans(&self) -> bool {
-        !self.from_orphans.is_empty()
+    pub fn has_pending_orphan_recoveries(&self) -> bool {
+        !self.orphan_recoveries.is_empty()
     }
 
     /// Returns whether a pending recovery needs the rows of `shard`.
@@ -65,22 +66,22 @@ impl Recoveries {
         self.pending.values().flat_map(|recovery| &recovery.new_shards)
     }
 
-    pub fn searched_shards(&self) -> &[ShardId] {
-        &self.searched_shards
+    pub fn shards_without_quorum(&self) -> &[ShardId] {
+        &self.shards_without_quorum
     }
 
     /// Replaces the set of shards for which Prophet is looking for surviving data.
-    pub fn set_searched_shards(&mut self, shards: Vec<ShardId>) {
-        self.searched_shards = shards;
+    pub fn set_shards_without_quorum(&mut self, shards: Vec<ShardId>) {
+        self.shards_without_quorum = shards;
     }
 
     /// Records that a shard without a local replica has a live leader, so that no recovery takes its keys.
     pub fn record_live_leader(&mut self, message: &RaftMessage, now: Instant, config: &StoreConfig) {
         let group = &config.group;
-        let lately = group.tick * group.election_ticks as u32 * LIVE_SHARD_ELECTIONS;
+        let live_period = group.tick * group.election_ticks as u32 * LIVE_SHARD_ELECTION_TIMEOUTS;
         self.live_shards.retain(|_, (_, until)| now < *until);
         if let Some(range) = message.range.clone().filter(|_| self.live_shards.len() < LIVE_SHARDS_MAX) {
-            self.live_shards.insert(message.shard, (range, now + lately));
+            self.live_shards.insert(message.shard, (range, now + live_period));
         }
     }
 
@@ -99,24 +100,24 @@ impl Store {
         replica < self.cx.config.min_unfenced_replica
     }
 
-    /// Returns the replicas with data that know no leader, and the learners of the shards that Prophet is trying to
-    /// recover.
+    /// Returns the local replicas that have data but know no leader, and the local learners of the shards that Prophet
+    /// is trying to recover.
     pub(in crate::store) fn leaderless(&self) -> Vec<LeaderlessReplica> {
-        self.leaderless_or(|_| false)
+        self.leaderless_or_matching(|_| false)
     }
 
     /// Returns the replicas that Prophet must know about to plan a recovery. These are the leaderless ones, and the
     /// followers that missed a split, since they may hold the last copy of the split-off keys.
     pub(in crate::store) fn recovery_candidates(&self) -> Vec<LeaderlessReplica> {
-        let is_seeking = !self.jobs.recoveries.searched_shards().is_empty();
-        planted!(IgnoreFollowerBehind, let is_seeking = false);
-        self.leaderless_or(|shard| is_seeking && has_missed_range_change(&self.replicas[shard]))
+        let is_recovery_planned = !self.jobs.recoveries.shards_without_quorum().is_empty();
+        planted!(IgnoreFollowerBehind, let is_recovery_planned = false);
+        self.leaderless_or_matching(|shard| is_recovery_planned && has_missed_range_change(&self.replicas[shard]))
     }
 
-    fn leaderless_or(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<LeaderlessReplica> {
+    fn leaderless_or_matching(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<LeaderlessReplica> {
         let serving =
             self.replicas.groups().filter(|(shard, _)| !self.replicas.is_in_state(*shard, StateKind::Installing));
-        let is_sought = |shard, group| is_learner(group) && self.jobs.recoveries.searched_shards().contains(&shard);
+        let is_sought = |shard, group| is_learner(group) && self.jobs.recoveries.shards_without_quorum().contains(&shard);
         let is_reported = |shard, group| self.is_leaderless(group) || is_sought(shard, group) || is_wanted(shard);
         let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();
@@ -143,16 +144,16 @@ impl Store {
 
     /// Starts the recovery that Prophet ordered. The order is idempotent.
     pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
-        let living = self.jobs.recoveries.conflicting_live_shard(&recovery, self.cx.now);
-        planted!(TakeLivingKeys, let living = None);
-        if let Some(living) = living {
-            log::warn!(shard = %recovery.shard, %living, "a recovery is refused: a shard with a leader has its keys");
+        let live_shard = self.jobs.recoveries.conflicting_live_shard(&recovery, self.cx.now);
+        planted!(TakeLivingKeys, let live_shard = None);
+        if let Some(live_shard) = live_shard {
+            log::warn!(shard = %recovery.shard, %live_shard, "rejected a recovery: its keys belong to a shard that has a leader");
             return;
         }
         if recovery.replica.is_none() {
             let mut holders = recovery.new_shards.iter().flat_map(|target| self.cx.keys.shards_in(&target.range));
             if let Some(holder) = holders.find(|holder| *holder != recovery.shard) {
-                log::warn!(shard = %recovery.shard, %holder, "a recovery waits: another replica here has its keys");
+                log::warn!(shard = %recovery.shard, %holder, "recovery is blocked: another replica on this store holds its keys");
             }
             return recovery.new_shards.into_iter().for_each(|shard| self.create_first_replica(shard));
         }
@@ -163,7 +164,7 @@ impl Store {
             return self
                 .jobs
                 .recoveries
-                .from_orphans
+                .orphan_recoveries
                 .extend(targets.into_iter().map(|target| (recovery.replica, target)));
         }
         let mut sources = vec![recovery.shard];
@@ -172,7 +173,7 @@ impl Store {
         sources.dedup();
         if sources.is_empty() {
             if self.replicas.active(recovery.shard).is_some_and(|group| group.replica() == recovery.replica) {
-                log::warn!(shard = %recovery.shard, "a recovery is refused: its replica has a leader");
+                log::warn!(shard = %recovery.shard, "rejected a recovery: the replica still has a leader");
             }
             return;
         }
@@ -197,10 +198,10 @@ impl Store {
         is_chosen && target.is_some_and(is_older) && (self.is_leaderless(group) || is_learner(group))
     }
 
-    /// Completes the recoveries whose source replicas have applied their logs, and those that start from an orphaned
-    /// range.
+    /// Completes the recoveries from quorum loss whose source replicas have applied their logs, and those that rebuild
+    /// a shard from the rows kept from a former replica.
     pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        for (replica, target) in std::mem::take(&mut self.jobs.recoveries.from_orphans) {
+        for (replica, target) in std::mem::take(&mut self.jobs.recoveries.orphan_recoveries) {
             self.recover_from_orphan(replica, target, batch)?;
         }
         for (id, recovery) in self.jobs.recoveries.pending.clone() {
@@ -210,7 +211,7 @@ impl Store {
                 continue;
             }
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
-                Some(group) => !group.has_applied_all() && !self.merge_claims().stops_before_merge(shard),
+                Some(group) => !group.has_applied_all() && !self.merge_key_arbiter().stops_before_merge(shard),
                 None => self.replicas.get(shard).is_some(),
             };
             // Wait for replicas that are being created: a split in the log may have produced shards that Prophet does
@@ -259,9 +260,9 @@ impl Store {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let erased = self.erase(source, batch);
-        let old = erased.group().expect("a source is active");
+        let old = erased.group().expect("source replica is active");
         erase_sessions(source, batch)?;
-        let rows = OrphanedRange::new(old, old.machine().expect("a source has data"));
+        let rows = OrphanedRange::new(old, old.machine().expect("source replica has data"));
         self.cx.keys.release(source);
         for rest in rows.range().subtract(shards.iter().map(|shard| shard.range.clone()).collect()) {
             self.release_rows(&rows.narrowed_to(rest), None, batch);
@@ -273,14 +274,14 @@ impl Store {
         Ok(())
     }
 
-    /// Creates a replica of `target` over the orphaned range that `replica` left behind. Does nothing if another
-    /// replica or owner conflicts with it; Prophet will repeat the order.
+    /// Creates a replica of `target` from the rows that the store kept when it destroyed `replica` (an orphaned range).
+    /// Does nothing if another replica or owner conflicts with it; Prophet will repeat the order.
     fn recover_from_orphan(&mut self, replica: ReplicaId, target: Shard, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(orphan) = self.cx.keys.orphaned_ranges.at_start_of(&target.range, replica) else { return Ok(()) };
-        let shared = orphan.range().intersection(&target.range).expect("it has the first key");
-        let has_place =
+        let shared = orphan.range().intersection(&target.range).expect("orphaned range contains the start key");
+        let is_id_free =
             self.replicas.get(target.id).is_none() || self.replicas.is_in_state(target.id, StateKind::AwaitingSnapshot);
-        if !has_place || !self.cx.keys.is_unused(&shared) || self.was_destroyed(target.id, target.peers[0].replica) {
+        if !is_id_free || !self.cx.keys.is_unused(&shared) || self.was_destroyed(target.id, target.peers[0].replica) {
             return Ok(());
         }
         probe!(Recovery, "a shard goes on with the rows that a store has kept of a former replica");
@@ -304,8 +305,9 @@ impl Store {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let machine = &KvMachine::decode(&rows.machine)?;
-        // The ranges may differ: the log may contain a split that Prophet did not know about, or may lack a merge.
-        let shared = range.intersection(rows.range()).expect("the source was found by these keys");
+        // The surviving rows may cover a different range than Prophet planned: the log may contain a split that Prophet
+        // did not know about, or may lack a merge.
+        let shared = range.intersection(rows.range()).expect("source rows overlap the target range");
         let epoch = Epoch { version: epoch.version + u64::from(shared != range), ..epoch };
         let stats = match shared == machine.shard().range {
             true => machine.stats(),
@@ -333,8 +335,8 @@ impl Store {
         });
         Group::write_recovered_group(end, id, peer, &successor, batch);
         self.create_with_data(shard, None);
-        invariant!(successor.time() >= machine.time(), "{id}: a recovery turns its time back");
-        log::warn!(shard = %id, "its majority is lost: it goes on with the data of this store");
+        invariant!(successor.time() >= machine.time(), "{id}: recovery moved the shard time backwards");
+        log::warn!(shard = %id, "recovered a shard that lost its majority from the data on this store");
         probe!(Recovery, "a shard that lost its majority goes on with the data of one replica");
         Ok(())
     }

@@ -5,8 +5,8 @@
 //! A job continues as long as its replica is the leader and the range is unchanged. Otherwise, or on a timeout, the job
 //! is dropped and retried later. That is always safe, because `PrepareSplit` has no effect without its `Split`.
 //!
-//! Invariant: all jobs together read a limited number of rows per turn, so that a large shard does not stall the store
-//! (asserted).
+//! Invariant: all jobs together read a limited number of rows per ready cycle, so that a large shard does not stall the
+//! store (asserted).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,8 +35,8 @@ use crate::{
     wire::{DataReply, OpResult, Refusal, RefusalCause, Written},
 };
 
-/// The bytes of rows that all split jobs together read per turn.
-pub const SLICE_BYTES: Threshold<u64> = threshold!("split-slice-bytes", 256 << 10);
+/// The bytes of rows that all split jobs together read per ready cycle.
+pub const BUDGET_BYTES: Threshold<u64> = threshold!("split-slice-bytes", 256 << 10);
 /// The maximum number of concurrent split jobs. Further oversized shards wait.
 const JOBS_MAX: Threshold<usize> = threshold!("split-jobs", 64);
 /// A split job is dropped if it waits longer than this for Prophet or for a proposal.
@@ -50,17 +50,18 @@ type SplitIds = (ShardId, Vec<ReplicaId>);
 enum SplitStage {
     /// Scanning the shard for a split key near the middle of its data.
     Searching(Option<SplitScan>),
-    /// Prophet or a bulk load supplied the split key. The store's next turn adjusts it to a legal boundary.
+    /// Prophet or a bulk load supplied the split key. The store's next ready cycle moves it, if necessary, to a key at
+    /// which a split is allowed.
     KeyChosen,
     /// Waiting for Prophet to allocate ids.
     AwaitingIds,
-    /// Prophet has allocated the ids of the new shard and its replicas. The store's next turn proposes `PrepareSplit`,
-    /// unless a consistent snapshot has paused writes.
+    /// Prophet has allocated the ids of the new shard and its replicas. The store's next ready cycle proposes
+    /// `PrepareSplit`, unless a consistent snapshot has paused writes.
     IdsAllocated(SplitIds),
     /// Waiting for the outcome of the `PrepareSplit` proposal.
     Preparing(SplitIds),
-    /// Computing the stats of the rows left of the split key. The `ShardStats` are the changes between `PrepareSplit`
-    /// and the scanned view, which must be subtracted.
+    /// Computing the stats of the rows left of the split key. The `ShardStats` hold the effect of the writes applied
+    /// between `PrepareSplit` and the scanned view. They are subtracted to get the stats as of `PrepareSplit`.
     Counting(SplitIds, Option<(SplitScan, ShardStats)>),
     /// Waiting for the outcome of the `Split` proposal, which creates the given shard.
     Splitting(ShardId),
@@ -83,7 +84,7 @@ struct SplitJob {
 }
 
 impl SplitJob {
-    /// Returns whether the job can advance in a turn, rather than waiting for a response.
+    /// Returns whether the job can advance in a ready cycle, rather than waiting for a response.
     fn is_runnable(&self) -> bool {
         matches!(
             self.stage,
@@ -106,9 +107,9 @@ struct SplitScan {
 /// The result of one increment of a split's scan.
 #[derive(PartialEq)]
 enum ScanProgress {
-    /// The turn's budget is exhausted, and rows may remain.
+    /// The ready cycle's budget is exhausted, and rows may remain.
     More,
-    /// The stop condition returned this split boundary.
+    /// The scan stopped because it found this split key.
     Stopped(Vec<u8>),
     /// The scan has reached the end of its range.
     Finished,
@@ -152,7 +153,7 @@ impl SplitScan {
                 self.key_count += 1;
                 self.last_key.clone_from(&key);
             }
-            invariant!(!budget.is_exhausted(), "a split reads more rows than its turn may");
+            invariant!(!budget.is_exhausted(), "split scan exceeded the budget of its ready cycle");
             self.stats = self.stats.plus(stats);
             budget.charge_row(key.len() + bytes);
             *counted = Some(key);
@@ -169,7 +170,7 @@ impl SplitScan {
 pub struct Splits {
     jobs: BTreeMap<ShardId, SplitJob>,
     /// The new shards of splits that this store proposed. An entry lives from the proposal's outcome until the same
-    /// turn creates the replica.
+    /// ready cycle creates the replica.
     proposed_here: BTreeSet<ShardId>,
     /// Shards whose split failed, each with the earliest time for a retry. An entry outlives the replica, since
     /// retiring a replica aborts its split.
@@ -177,8 +178,8 @@ pub struct Splits {
 }
 
 impl Splits {
-    /// Returns the amount of pending split work: jobs, their proposals, and applied splits whose replica is not created
-    /// yet.
+    /// Returns the number of pending items: split jobs, their proposals, and applied splits whose new replica is not
+    /// created yet.
     pub fn len(&self) -> usize {
         self.jobs.len() + self.jobs.values().filter(|job| job.proposal.is_some()).count() + self.proposed_here.len()
     }
@@ -207,9 +208,9 @@ impl Splits {
                 continue;
             };
             let is_single = replica.single_key_stats == Some(machine.stats());
-            let waits = is_single || self.jobs.contains_key(&shard) || self.retry_at.contains_key(&shard);
-            let waits = waits || machine.has_pending_range_work() || is_merging(shard);
-            if waits || machine.shard().peer(replica.id()).is_none() {
+            let must_wait = is_single || self.jobs.contains_key(&shard) || self.retry_at.contains_key(&shard);
+            let must_wait = must_wait || machine.has_pending_range_work() || is_merging(shard);
+            if must_wait || machine.shard().peer(replica.id()).is_none() {
                 continue;
             }
             let epoch = machine.shard().epoch;
@@ -221,9 +222,9 @@ impl Splits {
         }
     }
 
-    /// Starts splitting the shard of `replica` at `key`, for the administrator with `ticket` or for Prophet. If
-    /// `is_pinned` is set, the boundary is exactly `key`. Otherwise it is adjusted to [a legal
-    /// boundary](valid_split_key).
+    /// Starts splitting the shard of `replica` at `key`. `ticket` identifies an administrator's request, and is `None`
+    /// for a split that Prophet ordered. If `is_pinned` is set, the boundary is exactly `key`. Otherwise it is adjusted
+    /// to [a legal boundary](valid_split_key).
     pub fn split_at(
         &mut self,
         ticket: Option<Ticket>,
@@ -233,11 +234,11 @@ impl Splits {
         cx: &mut Context,
     ) -> Result<(), Refusal> {
         let shard = replica.shard;
-        let group = replica.group().expect("the caller has looked");
+        let group = replica.group().expect("caller checked that the replica is open");
         let machine = group.machine().ok_or(RefusalCause::NoSuchShard(shard))?;
         let Shard { range, epoch, peers, .. } = machine.shard();
         if !group.is_leader() {
-            return Err(RefusalCause::NotLeader(Box::new(route(group).expect("it has a machine"))).into());
+            return Err(RefusalCause::NotLeader(Box::new(route(group).expect("replica has data"))).into());
         }
         if key <= range.start {
             return Err(Refusal::invalid(format!(
@@ -245,11 +246,11 @@ impl Splits {
             )));
         }
         if self.jobs.contains_key(&shard) {
-            return Err(Refusal::unavailable(format!("{shard} is being split just now")));
+            return Err(Refusal::unavailable(format!("{shard} is already being split")));
         }
-        let is_grown = machine.has_unconfirmed_merge();
-        planted!(SplitWhileGrown, let is_grown = false);
-        if is_grown {
+        let has_unconfirmed_merge = machine.has_unconfirmed_merge();
+        planted!(SplitWhileGrown, let has_unconfirmed_merge = false);
+        if has_unconfirmed_merge {
             return Err(Refusal::overloaded(format!("a replica of {shard} has not applied its last merge yet")));
         }
         if is_pinned {
@@ -271,7 +272,7 @@ impl Splits {
         // Reject ids that are already in use: a new shard cannot have a replica on this store yet.
         match ids.filter(|(new, _)| replicas.get(*new).is_none()) {
             Some(ids) => job.stage = SplitStage::IdsAllocated(ids),
-            None => self.abort(shard, Refusal::unavailable("Prophet gives no ids for a split just now".into()), cx),
+            None => self.abort(shard, Refusal::unavailable("Prophet cannot allocate ids for a split at the moment".into()), cx),
         }
     }
 
@@ -281,12 +282,12 @@ impl Splits {
         if token.is_none() {
             return self.abort(shard, Refusal::unavailable(format!("{shard} takes no proposals just now")), cx);
         }
-        let job = self.jobs.get_mut(&shard).expect("it has just given its command");
+        let job = self.jobs.get_mut(&shard).expect("split job exists after its proposal");
         assert!(
             matches!(job.stage, SplitStage::Preparing(_) | SplitStage::Splitting(_)),
-            "{shard}: its split has no command"
+            "{shard}: split job is not in a proposing stage"
         );
-        assert!(job.proposal.is_none(), "{shard}: its split has two proposals");
+        assert!(job.proposal.is_none(), "{shard}: split job already has a pending proposal");
         job.proposal = token;
     }
 
@@ -323,7 +324,7 @@ impl Splits {
         // Report an unknown outcome if `Split` is already proposed, because it may still be applied.
         let reply = match job.stage {
             SplitStage::Splitting(_) if job.proposal.is_some() => {
-                DataReply::Unknown("the split was not decided in time".into())
+                DataReply::Unknown("timed out waiting for the split to commit; it may still be applied".into())
             }
             _ => DataReply::Refused(refusal),
         };
@@ -358,9 +359,9 @@ impl Splits {
             self.abort(shard, Refusal::unavailable(format!("{shard} changed while it was being split")), cx);
             return Ok(None);
         }
-        let job = self.jobs.get_mut(&shard).expect("listed by the caller");
+        let job = self.jobs.get_mut(&shard).expect("split job exists");
         if let SplitStage::IdsAllocated(ids) = &job.stage {
-            let key = job.key.clone().expect("ids are asked for once the key is known");
+            let key = job.key.clone().expect("split key is chosen before ids are allocated");
             let command = Command::PrepareSplit { epoch_version: job.epoch.version, key, shard: ids.0 };
             job.stage = SplitStage::Preparing(ids.clone());
             return Ok(Some(command));
@@ -378,12 +379,12 @@ impl Splits {
         cx: &mut Context,
     ) -> Result<(), EngineError> {
         let shard = replica.shard;
-        let machine = replica.machine().expect("only a machine is split");
+        let machine = replica.machine().expect("replica has data");
         let peer_count = machine.shard().peers.len() as u32;
         let range = &machine.shard().range;
-        let job = self.jobs.get_mut(&shard).expect("listed by the caller");
+        let job = self.jobs.get_mut(&shard).expect("split job exists");
         let boundary = match &mut job.stage {
-            SplitStage::KeyChosen => valid_split_key(view, range, job.key.as_ref().expect("it was chosen"))?,
+            SplitStage::KeyChosen => valid_split_key(view, range, job.key.as_ref().expect("split key is set"))?,
             SplitStage::Searching(scan) => {
                 let scan = scan.get_or_insert_with(|| SplitScan::new(view, range.clone()));
                 let stop = |scan: &SplitScan, key: &[u8]| {
@@ -404,9 +405,9 @@ impl Splits {
             _ => return Ok(()),
         };
         let Some(boundary) = boundary else {
-            let why =
-                "key: a key stays in the shard of its write ids, and the head of an etcd keyspace in that of its log";
-            self.abort(shard, Refusal::invalid(why.into()), cx);
+            let reason =
+                "key: cannot separate a key from its write ids, or an etcd keyspace's revision row from its log";
+            self.abort(shard, Refusal::invalid(reason.into()), cx);
             return Ok(());
         };
         (job.key, job.stage, job.since) = (Some(boundary.into()), SplitStage::AwaitingIds, cx.now);
@@ -434,7 +435,7 @@ impl Splits {
             let left = KeyRange { start: machine.shard().range.start.clone(), end: ours.key.to_vec() };
             *scan = Some((SplitScan::new(view, left), ours.left_delta));
         }
-        let (scan, changed) = scan.as_mut().expect("made just now");
+        let (scan, changed) = scan.as_mut().expect("scan was just created");
         if scan.read(budget, &|_, _| Ok(None))? == ScanProgress::More {
             return Ok(None);
         }
@@ -451,7 +452,7 @@ impl Splits {
         self.proposed_here.remove(&new)
     }
 
-    /// Returns whether a split job can advance in the next turn, provided that writes are not paused.
+    /// Returns whether a split job can advance in the next ready cycle, provided that writes are not paused.
     #[inline]
     pub fn has_work(&self, readers: &Readers) -> bool {
         self.jobs.values().any(SplitJob::is_runnable) && !readers.is_prefetching(BackgroundWork::Splits)

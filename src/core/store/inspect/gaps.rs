@@ -18,21 +18,21 @@ pub enum ScanItem {
     Gap(Vec<u8>, Vec<u8>),
 }
 
-/// Passes all rows, corrupt values and unreadable gaps to `take` in key order, and returns a view that is still usable.
+/// Passes all rows, corrupt values and unreadable gaps to `emit` in key order, and returns a view that is still usable.
 /// A view is unusable after a corrupt page, so `open` must reopen the file and return a new one.
 pub fn scan_skipping_corruption(
     view: View,
     open: &mut dyn FnMut() -> Result<View, EngineError>,
-    mut take: impl FnMut(ScanItem),
+    mut emit: impl FnMut(ScanItem),
 ) -> Result<View, EngineError> {
     let mut reader = GapReader { view, open };
     let mut from = Vec::new();
-    while reader.scan(&mut from, &mut take).is_err() {
+    while reader.scan(&mut from, &mut emit).is_err() {
         reader.view = (reader.open)()?;
-        let behind = reader.first_key_after_gap(&from)?;
-        take(ScanItem::Gap(from, behind.clone().unwrap_or_default()));
-        let Some(behind) = behind else { break };
-        from = behind;
+        let after_gap = reader.first_key_after_gap(&from)?;
+        emit(ScanItem::Gap(from, after_gap.clone().unwrap_or_default()));
+        let Some(after_gap) = after_gap else { break };
+        from = after_gap;
     }
     Ok(reader.view)
 }
@@ -44,7 +44,7 @@ struct GapReader<'a> {
 
 impl GapReader<'_> {
     /// Scans from `from` to the end of the table or the first error, advancing `from` past each key that it reads.
-    fn scan(&self, from: &mut Vec<u8>, take: &mut impl FnMut(ScanItem)) -> Result<(), EngineError> {
+    fn scan(&self, from: &mut Vec<u8>, emit: &mut impl FnMut(ScanItem)) -> Result<(), EngineError> {
         for row in self.view.scan(Table::Data, from, &[])? {
             let (next, found) = match row {
                 Ok((key, row)) => ([&key[..], &[0]].concat(), ScanItem::Row(key, row)),
@@ -52,7 +52,7 @@ impl GapReader<'_> {
                 Err(error) => return Err(error),
             };
             *from = next;
-            take(found);
+            emit(found);
         }
         Ok(())
     }
@@ -67,8 +67,8 @@ impl GapReader<'_> {
         Ok(can_begin)
     }
 
-    /// Returns the first key after `start` at which a scan can begin, or `None` if there is none. The probe starts with
-    /// small steps and doubles them, so that it does not jump over readable rows into a second gap.
+    /// Returns the first key after `start` at which a scan can begin, or `None` if there is none. The search starts
+    /// with small steps and doubles them, so that it does not jump over readable rows into a second gap.
     fn first_key_after_gap(&mut self, start: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         let mut failing = if start.is_empty() { vec![0] } else { start.to_vec() };
         for length in (1..=failing.len()).rev() {
@@ -96,11 +96,11 @@ impl GapReader<'_> {
 
 /// Returns the key halfway between `low` and `high`, treating keys as base-256 fractions.
 fn middle(low: &[u8], high: &[u8]) -> Vec<u8> {
-    let digit = |key: &[u8], place: usize| u16::from(key.get(place).copied().unwrap_or(0));
+    let digit = |key: &[u8], position: usize| u16::from(key.get(position).copied().unwrap_or(0));
     let mut sums: Vec<u16> = (0..=low.len().max(high.len())).map(|at| digit(low, at) + digit(high, at)).collect();
-    for place in (1..sums.len()).rev() {
-        sums[place - 1] += sums[place] / 256;
-        sums[place] %= 256;
+    for position in (1..sums.len()).rev() {
+        sums[position - 1] += sums[position] / 256;
+        sums[position] %= 256;
     }
     let mut rest = 0;
     let halve = |sum: u16| {
@@ -118,7 +118,7 @@ mod tests {
     use super::middle;
 
     #[test]
-    fn middle_lies_between_its_bounds() {
+    fn middle_key_lies_between_its_bounds() {
         assert_eq!(middle(b"a", b"c"), b"b");
         assert_eq!(middle(b"a", b"b"), b"a\x80");
         assert_eq!(middle(b"a\xff", b"b\x03"), b"b\x01");

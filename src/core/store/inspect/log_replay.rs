@@ -30,9 +30,9 @@ pub enum LogSearchResult {
 
 /// Replays the unapplied log of `shard` into a batch that is never committed, until the row of `key` matches `hash`.
 ///
-/// Commands that need a corrupt value are skipped. Skipping may produce wrong rows, which the hash rules out. It also
-/// shifts the versions, so the first bytes of each candidate row are replaced with `start`, taken from the wanted row,
-/// before hashing.
+/// Commands that need a corrupt value are skipped. Skipping may produce wrong rows, but those fail the hash comparison.
+/// Skipping also changes the version in a row's header, so before hashing, the first bytes of each candidate are
+/// replaced with `start`, the first bytes of the wanted row.
 pub fn find_row_in_log(
     view: &View,
     shard: ShardId,

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The maximum number of inconsistencies that are described. Further ones are only counted.
-const FAULTS_SHOWN: usize = 20;
+const DESCRIBED_FAULTS_MAX: usize = 20;
 
 /// The result of [`inspect`]: counts of replicas and rows, and the inconsistencies found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,9 +58,9 @@ pub struct Inspection {
 }
 
 impl Inspection {
-    fn record_fault(&mut self, what: String) {
-        if self.faults.len() < FAULTS_SHOWN {
-            self.faults.push(what);
+    fn record_fault(&mut self, description: String) {
+        if self.faults.len() < DESCRIBED_FAULTS_MAX {
+            self.faults.push(description);
         } else {
             self.faults_omitted += 1;
         }
@@ -75,30 +75,30 @@ pub(super) enum RangeOwner {
     Installing,
     /// A destroyed replica whose rows still have to be deleted.
     Garbage,
-    /// A former replica whose rows are kept as an orphaned range.
+    /// A former replica whose rows are kept because no other copy is known.
     Orphaned,
 }
 
 /// Checks all rows of `view` for consistency with the replicas' metadata.
 pub fn inspect(view: &View) -> Result<Inspection, EngineError> {
-    let mut found = Inspection { tombstones: count(view, Table::Tombstone)?, ..Inspection::default() };
-    let owners = owners(view, &mut found)?;
-    inspect_rows(view, &owners, &mut found)?;
-    inspect_logs(view, &mut found)?;
-    inspect_sessions(view, &mut found)?;
-    Ok(found)
+    let mut inspection = Inspection { tombstones: count(view, Table::Tombstone)?, ..Inspection::default() };
+    let owners = owners(view, &mut inspection)?;
+    inspect_rows(view, &owners, &mut inspection)?;
+    inspect_logs(view, &mut inspection)?;
+    inspect_sessions(view, &mut inspection)?;
+    Ok(inspection)
 }
 
 /// Checks that each replica's stored client sessions match its count, and that no sessions are left without a replica.
-fn inspect_sessions(view: &View, found: &mut Inspection) -> Result<(), EngineError> {
+fn inspect_sessions(view: &View, inspection: &mut Inspection) -> Result<(), EngineError> {
     let mut unowned = shards_with_sessions(view)?;
     for row in view.scan(Table::Group, &[], &[])? {
         let (key, row) = row?;
         let shard = shard_of(&key)?;
         match decode_machine(shard, &row) {
             Ok(Some(machine)) if machine.has_sessions() => {
-                if let Err(why) = machine.pack_sessions(view) {
-                    found.record_fault(why.to_string());
+                if let Err(error) = machine.pack_sessions(view) {
+                    inspection.record_fault(error.to_string());
                 }
             }
             Ok(_) => continue,
@@ -108,7 +108,7 @@ fn inspect_sessions(view: &View, found: &mut Inspection) -> Result<(), EngineErr
         unowned.remove(&shard);
     }
     for shard in unowned {
-        found.record_fault(format!("client sessions of {shard} are left without a replica that counts them"));
+        inspection.record_fault(format!("client sessions of {shard} belong to no replica"));
     }
     Ok(())
 }
@@ -117,21 +117,22 @@ fn count(view: &View, table: Table) -> Result<u64, EngineError> {
     view.scan(table, &[], &[])?.try_fold(0, |sum, row| row.map(|_| sum + 1))
 }
 
-/// Returns all key ranges that have an owner, in key order. Counts the owners and records inconsistencies in `found`.
-pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRange, RangeOwner)>, EngineError> {
+/// Returns all key ranges that have an owner, in key order. Counts the owners and records inconsistencies in
+/// `inspection`.
+pub(super) fn owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(KeyRange, RangeOwner)>, EngineError> {
     let mut held = Ranges::default();
     let mut owners = BTreeMap::new();
     for row in view.scan(Table::Group, &[], &[])? {
         let (key, row) = row?;
         let shard = shard_of(&key)?;
         let Ok(installing) = view.get(Table::Install, &key)?.map(|row| decode::<Installing>(&row)).transpose() else {
-            found.record_fault(format!("the installation record of {shard} cannot be decoded"));
+            inspection.record_fault(format!("the installation record of {shard} cannot be decoded"));
             continue;
         };
         let (range, owner) = match (decode_machine(shard, &row), installing) {
             (Ok(Some(machine)), Some(installing)) => {
-                // Both ranges start at the same key. The snapshot's range is the longer one if the snapshot skips a
-                // merge.
+                // Both ranges start at the same key. The snapshot's range is the longer one if it includes a merge that
+                // the replica has not applied.
                 let old = &machine.shard().range;
                 (installing.range().filter(|new| new.covers(old)).unwrap_or(old).clone(), RangeOwner::Installing)
             }
@@ -141,45 +142,45 @@ pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRang
                 None => continue,
             },
             (Ok(None), None) => {
-                found.awaiting_snapshot += 1;
+                inspection.awaiting_snapshot += 1;
                 continue;
             }
-            (Err(why), _) => {
-                found.record_fault(format!("the replica of {shard} cannot be read: {why}"));
+            (Err(error), _) => {
+                inspection.record_fault(format!("the replica of {shard} cannot be read: {error}"));
                 continue;
             }
         };
         if let Some(other) = held.overlapping(&range).next() {
-            found.record_fault(format!("{shard} {range:?} overlaps {other}"));
+            inspection.record_fault(format!("{shard} {range:?} overlaps {other}"));
             continue;
         }
         match owner {
-            RangeOwner::Installing => found.installing += 1,
-            _ => found.replicas += 1,
+            RangeOwner::Installing => inspection.installing += 1,
+            _ => inspection.replicas += 1,
         }
         held.set(shard, &range);
         owners.insert(range.start.clone(), (range, owner));
     }
     let garbage = Garbage::open(view)?;
-    found.garbage_ranges += garbage.unknown_range_count() as u64;
+    inspection.garbage_ranges += garbage.unknown_range_count() as u64;
     for range in garbage.ranges() {
-        found.garbage_ranges += 1;
+        inspection.garbage_ranges += 1;
         if let Some(other) = held.overlapping(range).next() {
-            found.record_fault(format!("{range:?} is to be swept and overlaps {other}"));
+            inspection.record_fault(format!("garbage range {range:?} overlaps {other}"));
             continue;
         }
         owners.insert(range.start.clone(), (range.clone(), RangeOwner::Garbage));
     }
-    // Orphaned ranges may legally overlap other owners: an installing replica is still listed with its old range, and
-    // an unfinished snapshot may lie in an orphaned range that has no rows.
-    let taken: Vec<_> = owners.values().map(|(range, _)| range.clone()).collect();
+    // Orphaned ranges (rows kept from former replicas) may legally overlap other owners: an installing replica is still
+    // listed with its old range, and an unfinished snapshot may lie in an orphaned range that has no rows.
+    let owned: Vec<_> = owners.values().map(|(range, _)| range.clone()).collect();
     for range in OrphanedRanges::open(view)?.ranges() {
         let replica =
             owners.values().find(|(held, owner)| matches!(owner, RangeOwner::Replica(..)) && held.overlaps(range));
         if let Some((held, _)) = replica {
-            found.record_fault(format!("the rows of {range:?} are kept, and overlap those of a replica with {held:?}"));
+            inspection.record_fault(format!("orphaned range {range:?} overlaps the replica with range {held:?}"));
         }
-        let parts = range.subtract(taken.clone()).into_iter();
+        let parts = range.subtract(owned.clone()).into_iter();
         owners.extend(parts.map(|part| (part.start.clone(), (part, RangeOwner::Orphaned))));
     }
     if garbage.unknown_range_count() > 0 {
@@ -198,12 +199,12 @@ fn decode_machine(shard: ShardId, row: &[u8]) -> Result<Option<KvMachine>, Engin
     }
     let machine = KvMachine::decode(&row.machine)?;
     if machine.shard().id != shard {
-        return Err(EngineError::CorruptRow(format!("its row is that of {}", machine.shard().id)));
+        return Err(EngineError::CorruptRow(format!("its metadata belongs to {}", machine.shard().id)));
     }
     Ok(Some(machine))
 }
 
-fn inspect_rows(view: &View, owners: &[(KeyRange, RangeOwner)], found: &mut Inspection) -> Result<(), EngineError> {
+fn inspect_rows(view: &View, owners: &[(KeyRange, RangeOwner)], inspection: &mut Inspection) -> Result<(), EngineError> {
     let rows = view.scan(Table::Data, &[], &[])?.map(|row| match row {
         Err(EngineError::CorruptValue(key)) => Ok((key.into(), None)),
         row => row.map(|(key, value)| (key, Some(value))),
@@ -211,65 +212,65 @@ fn inspect_rows(view: &View, owners: &[(KeyRange, RangeOwner)], found: &mut Insp
     let mut rows = rows.peekable();
     for (range, owner) in owners {
         // Rows before the range have no owner.
-        count_unowned_rows(&mut rows, found, |key| key < &range.start[..])?;
+        count_unowned_rows(&mut rows, inspection, |key| key < &range.start[..])?;
         let mut count = 0;
         let mut stats = ShardStats::default();
-        let mut is_whole = true;
+        let mut is_readable = true;
         while let Some(row) = rows.next_if(|row| row.as_ref().is_ok_and(|(key, _)| range.contains(key))) {
             count += 1;
             match row? {
                 (key, Some(value)) => stats = stats.plus(ShardStats::from_row(&key, &value)),
                 (key, None) => {
-                    found.record_fault(EngineError::CorruptValue(key.into()).to_string());
-                    is_whole = false;
+                    inspection.record_fault(EngineError::CorruptValue(key.into()).to_string());
+                    is_readable = false;
                 }
             }
         }
         match owner {
-            RangeOwner::Garbage => found.garbage_rows += count,
-            RangeOwner::Orphaned => found.orphaned_range_rows += count,
-            RangeOwner::Installing => found.installing_rows += count,
+            RangeOwner::Garbage => inspection.garbage_rows += count,
+            RangeOwner::Orphaned => inspection.orphaned_range_rows += count,
+            RangeOwner::Installing => inspection.installing_rows += count,
             RangeOwner::Replica(shard, counted) => {
-                found.rows += count;
-                found.bytes += stats.bytes;
-                if is_whole && stats != *counted {
-                    found
+                inspection.rows += count;
+                inspection.bytes += stats.bytes;
+                if is_readable && stats != *counted {
+                    inspection
                         .record_fault(format!("{shard} {range:?} has counted {counted:?}, and its rows are {stats:?}"));
                 }
             }
         }
     }
-    count_unowned_rows(&mut rows, found, |_| true)?;
-    if found.unowned_rows > 0 {
-        found.record_fault(format!("{} rows lie in no replica's range", found.unowned_rows));
+    count_unowned_rows(&mut rows, inspection, |_| true)?;
+    if inspection.unowned_rows > 0 {
+        inspection.record_fault(format!("{} rows lie in no replica's range", inspection.unowned_rows));
     }
     Ok(())
 }
 
 fn count_unowned_rows<V>(
     rows: &mut std::iter::Peekable<impl Iterator<Item = Result<(Vec<u8>, V), EngineError>>>,
-    found: &mut Inspection,
+    inspection: &mut Inspection,
     is_before: impl Fn(&[u8]) -> bool,
 ) -> Result<(), EngineError> {
     // Consume errors too, so that they are returned to the caller.
     while let Some(row) = rows.next_if(|row| row.as_ref().map_or(true, |(key, _)| is_before(key))) {
         let (key, _) = row?;
-        if found.unowned_rows == 0 {
-            found.record_fault(format!("the row {} lies in no replica's range", abbreviate_key(&key)));
+        if inspection.unowned_rows == 0 {
+            inspection.record_fault(format!("the row {} lies in no replica's range", abbreviate_key(&key)));
         }
-        found.unowned_rows += 1;
+        inspection.unowned_rows += 1;
     }
     Ok(())
 }
 
-fn inspect_logs(view: &View, found: &mut Inspection) -> Result<(), EngineError> {
+fn inspect_logs(view: &View, inspection: &mut Inspection) -> Result<(), EngineError> {
     let shards = |table| -> Result<BTreeSet<ShardId>, EngineError> {
         view.scan(table, &[], &[])?.map(|row| shard_of(&row?.0)).collect()
     };
     let here = shards(Table::Group)?;
-    for (table, what) in [(Table::Log, "a log"), (Table::Hard, "a vote")] {
+    for (table, description) in [(Table::Log, "a log"), (Table::Hard, "a vote")] {
         for shard in shards(table)?.difference(&here) {
-            found.record_fault(format!("there is {what} of {shard}, and no replica of it"));
+            inspection.record_fault(format!("found {description} of {shard}, but no replica"));
         }
     }
     Ok(())

@@ -20,7 +20,7 @@ use crate::{
 /// The TTL of a rescued row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RescuedTtl {
-    /// The remaining TTL in milliseconds, as of the last shard time that the replica applied.
+    /// The remaining TTL in milliseconds, as of the last timestamp that the replica applied from its log.
     pub millis: u64,
     /// The Unix time in milliseconds from which `millis` counts. Each replica has its own, since one may lag far
     /// behind.
@@ -44,23 +44,23 @@ pub enum RescuedItem {
     Gap(Vec<u8>, Vec<u8>),
 }
 
-/// Passes all rows of `view` to `take` in key order, followed by the writes in primary locks and raft logs that may not
-/// have been applied.
-pub fn rescue(view: &View, take: impl FnMut(RescuedItem)) -> Result<(), EngineError> {
-    rescue_reopening(|| Ok(view.clone()), take)
+/// Passes all rows of `view` to `emit` in key order. Then passes the writes that may not have been applied yet, from
+/// raft logs and from the primary locks of committed transactions.
+pub fn rescue(view: &View, emit: impl FnMut(RescuedItem)) -> Result<(), EngineError> {
+    rescue_reopening(|| Ok(view.clone()), emit)
 }
 
 /// Extracts rows like [`rescue`], but continues after a corrupt page. redb refuses all reads after such a page, so
 /// `open` must reopen the file.
 pub fn rescue_reopening(
     mut open: impl FnMut() -> Result<View, EngineError>,
-    mut take: impl FnMut(RescuedItem),
+    mut emit: impl FnMut(RescuedItem),
 ) -> Result<(), EngineError> {
     let view = &open()?;
     let owners = owners(view, &mut Inspection::default())?;
     let mut committed = Vec::new();
     let mut deleting = Vec::new();
-    // Each replica's shard time and the corresponding Unix time, for computing the remaining TTLs.
+    // Each replica's TTL clock reading and the corresponding Unix time, for computing the remaining TTLs.
     let mut times = BTreeMap::new();
     for row in view.scan(Table::Group, &[], &[])? {
         let machine = decode::<ApplyState>(&row?.1).and_then(|group| KvMachine::decode(&group.machine));
@@ -70,15 +70,15 @@ pub fn rescue_reopening(
             deleting.push(machine);
         }
     }
-    let mut left = owners.iter().peekable();
+    let mut remaining_owners = owners.iter().peekable();
     let view = &scan_skipping_corruption(view.clone(), &mut open, |found| {
         let (key, row) = match found {
             ScanItem::Row(key, row) => match Row::decode(&row) {
                 Ok(row) => (key, row),
-                Err(_) => return take(RescuedItem::Corrupt(key.into())),
+                Err(_) => return emit(RescuedItem::Corrupt(key.into())),
             },
-            ScanItem::Corrupt(key) => return take(RescuedItem::Corrupt(key)),
-            ScanItem::Gap(start, end) => return take(RescuedItem::Gap(start, end)),
+            ScanItem::Corrupt(key) => return emit(RescuedItem::Corrupt(key)),
+            ScanItem::Gap(start, end) => return emit(RescuedItem::Gap(start, end)),
         };
         if deleting.iter().any(|machine| machine.is_deleted(&key, &row)) {
             return;
@@ -86,37 +86,37 @@ pub fn rescue_reopening(
         let Row { content, lock, .. } = row;
         committed.extend(lock.and_then(|lock| lock.effects).into_iter().flat_map(writes_of));
         let Some(VersionedValue { value, expiry, .. }) = content else { return };
-        while left.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
-        match left.peek().filter(|(range, _)| range.contains(&key)) {
+        while remaining_owners.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
+        match remaining_owners.peek().filter(|(range, _)| range.contains(&key)) {
             Some((_, RangeOwner::Replica(shard, _))) => {
                 let (time, stamp) = times[shard];
                 let ttl = expiry.map(|expiry| RescuedTtl { millis: expiry.saturating_sub(time).max(1), stamp });
-                take(RescuedItem::Row(key, value, ttl))
+                emit(RescuedItem::Row(key, value, ttl))
             }
             Some((_, RangeOwner::Garbage | RangeOwner::Orphaned | RangeOwner::Installing)) | None => {
-                take(RescuedItem::MaybeStale(key, value))
+                emit(RescuedItem::MaybeStale(key, value))
             }
         }
     })?;
-    committed.into_iter().for_each(&mut take);
+    committed.into_iter().for_each(&mut emit);
     for row in view.scan(Table::Group, &[], &[])? {
         let shard = shard_of(&row?.0)?;
         for command in raft::unapplied_commands(shard, view)? {
             match format6::decode::<Command>(&command)? {
                 Command::Write(Write { key, edit: Edit::Put(value), .. }, _) => {
-                    take(RescuedItem::Unapplied(key, Some(value)))
+                    emit(RescuedItem::Unapplied(key, Some(value)))
                 }
-                Command::Write(Write { key, edit: Edit::Remove, .. }, _) => take(RescuedItem::Unapplied(key, None)),
+                Command::Write(Write { key, edit: Edit::Remove, .. }, _) => emit(RescuedItem::Unapplied(key, None)),
                 Command::Txn(op, _) => match Arc::unwrap_or_clone(op) {
                     TxnOp::Decide(_, settlements) | TxnOp::Settle(_, settlements) => {
-                        writes_of(settlements).for_each(&mut take)
+                        writes_of(settlements).for_each(&mut emit)
                     }
                     TxnOp::SettleMany(keys) => {
                         writes_of(keys.into_iter().map(|(key, (_, effect))| (key, effect)).collect())
-                            .for_each(&mut take)
+                            .for_each(&mut emit)
                     }
                     TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => {
-                        program.then.into_iter().filter_map(write_of).for_each(&mut take)
+                        program.then.into_iter().filter_map(write_of).for_each(&mut emit)
                     }
                     _ => {}
                 },
@@ -127,7 +127,7 @@ pub fn rescue_reopening(
                         Row::decode(&row)?
                             .content
                             .into_iter()
-                            .for_each(|own| take(RescuedItem::Unapplied(key.clone(), Some(own.value))));
+                            .for_each(|own| emit(RescuedItem::Unapplied(key.clone(), Some(own.value))));
                     }
                 }
                 // Other edits depend on the old value, so they yield no value by themselves.

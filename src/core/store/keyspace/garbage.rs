@@ -1,6 +1,6 @@
-//! Garbage collection for the rows of destroyed replicas. Each turn deletes (*sweeps*) a limited number of rows, so
-//! that a large replica does not stall the store. The list of garbage ranges is persisted. A range stays occupied until
-//! it is empty, so that a new replica cannot mistake old rows for its own.
+//! Garbage collection for the rows of destroyed replicas. Each ready cycle deletes (*sweeps*) a limited number of rows,
+//! so that a large replica does not stall the store. The list of garbage ranges is persisted. A range stays occupied
+//! until it is empty, so that a new replica cannot mistake old rows for its own.
 //!
 //! If the key range of a destroyed replica is unreadable, all rows without an owner are eventually deleted. The same
 //! happens to the rows that a replica loses when a snapshot skips a split, but those are
@@ -26,8 +26,9 @@ use crate::{
 type GarbageId = (ShardId, GarbageOrigin);
 
 /// The grace period before unowned rows are deleted, in election timeouts.
-const GRACE_PERIOD_ELECTIONS: u64 = 4;
-/// The factor by which the grace period for unowned rows grows while a replica is waiting for a snapshot.
+const GRACE_PERIOD_ELECTION_TIMEOUTS: u64 = 4;
+/// Rows without an owner are kept this many times longer while a replica is waiting for a snapshot, because the sender
+/// may need those rows to repair a corrupt value first.
 const GRACE_WAITING_FACTOR: u64 = 16;
 
 /// The key ranges whose rows still have to be deleted.
@@ -49,9 +50,9 @@ impl Garbage {
         let mut ranges = BTreeMap::new();
         for row in view.scan(Table::Garbage, &[], &[])? {
             let (key, value) = row?;
-            let damaged = || EngineError::CorruptRow(format!("the row {key:?} of the garbage"));
+            let corrupt = || EngineError::CorruptRow(format!("invalid key {key:?} in the garbage table"));
             let range = if value.is_empty() { None } else { Some(decode(&value)?) };
-            ranges.insert(parse_key(&key).ok_or_else(damaged)?, range);
+            ranges.insert(parse_key(&key).ok_or_else(corrupt)?, range);
         }
         Ok(Garbage { ranges, sweep_cursor: None, grace_ticks: 0 })
     }
@@ -63,7 +64,8 @@ impl Garbage {
     }
 
     /// Marks `range` as garbage before a snapshot of `shard` writes its rows there. The mark exists only on disk: if
-    /// the node restarts before the snapshot completes, any release will delete the rows.
+    /// the node restarts before the snapshot completes, it deletes the rows as ordinary garbage, whichever MatrixKV
+    /// release it then runs.
     pub fn mark_snapshot_unfinished(shard: ShardId, range: &KeyRange, batch: &mut Batch) {
         planted!(KeepUnfinishedRows, return);
         batch.put(Table::Garbage, key(shard, GarbageOrigin::UnfinishedSnapshot), encode(range).into());
@@ -78,7 +80,7 @@ impl Garbage {
     /// Schedules the rows that an aborted snapshot of `shard` wrote into `range` for deletion.
     pub fn add_aborted_snapshot(&mut self, shard: ShardId, range: KeyRange) {
         let earlier = self.ranges.insert((shard, GarbageOrigin::UnfinishedSnapshot), Some(range));
-        assert!(earlier.is_none(), "{shard}: a snapshot has written its rows before those of the last one were swept");
+        assert!(earlier.is_none(), "{shard}: snapshot wrote rows before those of the previous aborted one were deleted");
     }
 
     /// Returns the ranges of the snapshots that are marked as unfinished. An aborted snapshot keeps its mark until its
@@ -93,7 +95,7 @@ impl Garbage {
 
     /// Records that a replica with an unreadable key range is destroyed in this batch. Its rows can only be found by
     /// sweeping all keys without an owner.
-    pub fn add_unknown(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
+    pub fn add_unknown_range(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
         self.add_without_range(shard, GarbageOrigin::Replica(replica), batch);
     }
 
@@ -102,9 +104,9 @@ impl Garbage {
         self.ranges.insert((shard, origin), None);
     }
 
-    /// Starts a grace period for the rows that the replica of `shard` loses when a snapshot skips a split. The rows
-    /// stay on disk without occupying their keys, because the leader of the split-off shard may need them to repair a
-    /// value before it can send its own snapshot.
+    /// Delays the deletion of the rows that the replica of `shard` gives up by installing a snapshot from after a split
+    /// that it never applied. The rows stay on disk without blocking their keys, because the leader of the split-off
+    /// shard may need them to repair a value before it can send its own snapshot.
     pub fn add_with_grace_period(&mut self, shard: ShardId, election_ticks: u64, batch: &mut Batch) {
         self.add_unowned(shard, batch);
         self.restart_grace_period(election_ticks);
@@ -128,11 +130,12 @@ impl Garbage {
     /// other nodes may need that time to start too.
     pub fn restart_grace_period(&mut self, election_ticks: u64) {
         if self.ranges.keys().any(|(_, origin)| *origin == GarbageOrigin::Spared) {
-            self.grace_ticks = GRACE_PERIOD_ELECTIONS * GRACE_WAITING_FACTOR * election_ticks;
+            self.grace_ticks = GRACE_PERIOD_ELECTION_TIMEOUTS * GRACE_WAITING_FACTOR * election_ticks;
         }
     }
 
-    /// Returns whether `shard` has lost rows by skipping a split, and has left them to the sweep of unowned keys.
+    /// Returns whether `shard` has given up rows whose deletion is deferred until the next sweep of all keys without an
+    /// owner, for example by installing a snapshot from after a split.
     pub fn has_deferred_rows(&self, shard: ShardId) -> bool {
         self.ranges.contains_key(&(shard, GarbageOrigin::Spared))
     }
@@ -164,20 +167,20 @@ impl Garbage {
         self.ranges.values().filter(|range| range.is_none()).count()
     }
 
-    /// Returns whether a known garbage range overlaps `range`. Unknown ranges can be ignored, because a snapshot clears
-    /// its range before using it.
+    /// Returns whether a known garbage range overlaps `range`. Garbage whose key range is unknown can be ignored,
+    /// because a snapshot clears its range before using it.
     pub fn overlaps(&self, range: &KeyRange) -> bool {
-        self.ranges().any(|left| left.overlaps(range))
+        self.ranges().any(|garbage| garbage.overlaps(range))
     }
 
-    /// Returns whether only unknown ranges are left, in which case [`Self::sweep`] needs the list of all unowned
-    /// ranges.
+    /// Returns whether all remaining garbage has an unknown key range, in which case [`Self::sweep`] needs the list of
+    /// all unowned ranges.
     pub fn has_only_unknown_ranges(&self) -> bool {
         self.unknown_range_count() > 0 && self.ranges().next().is_none()
     }
 
-    /// Deletes as many rows as `budget` allows, from the known ranges first. For an unknown range, clears the ranges in
-    /// `unowned`.
+    /// Deletes as many rows as `budget` allows, from the known ranges first. For garbage whose key range is unknown,
+    /// clears all of `unowned`, the ranges that have no owner.
     pub fn sweep(&mut self, unowned: Vec<KeyRange>, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
         let next = self.ranges.iter().min_by_key(|(_, range)| range.is_none());
         let Some((owner, range)) = next.map(|(owner, range)| (*owner, range.clone())) else { return Ok(()) };

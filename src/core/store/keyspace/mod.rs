@@ -35,20 +35,21 @@ pub struct KeySpace {
     reserved: BTreeMap<ShardId, KeyRange>,
     pub garbage: Garbage,
     pub orphaned_ranges: OrphanedRanges,
-    /// Parts of orphaned ranges that Prophet has reported as served by a shard leader. The next turn drops them.
-    pub served_orphans: Vec<ServedKeys>,
+    /// Keys for which the store keeps rows of a former replica, and that Prophet has reported as served by another
+    /// replica. The next ready cycle drops those rows.
+    pub orphans_served_elsewhere: Vec<ServedKeys>,
 }
 
 impl KeySpace {
-    /// Loads the garbage and the orphaned ranges from `view`. Each replica registers its own range later, when it is
-    /// opened.
+    /// Loads the key ranges of former replicas from `view`: garbage to delete, and orphaned ranges to keep. Each
+    /// replica registers its own range later, when it is opened.
     pub fn open(view: &View) -> Result<KeySpace, EngineError> {
         Ok(KeySpace {
             held: Ranges::default(),
             reserved: BTreeMap::new(),
             garbage: Garbage::open(view)?,
             orphaned_ranges: OrphanedRanges::open(view)?,
-            served_orphans: Vec::new(),
+            orphans_served_elsewhere: Vec::new(),
         })
     }
 
@@ -74,9 +75,10 @@ impl KeySpace {
     /// Marks the rows of `range`, which belonged to `replica`, as garbage in this batch.
     pub fn discard(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
         let holder = self.held.overlapping(&range).next();
-        assert!(holder.is_none(), "{shard} {range:?} would be swept, and {holder:?} holds some of these keys");
-        // The range may overlap an orphaned range, which must survive: a replica that was quarantined while it
-        // installed a snapshot that skips a split still held those keys.
+        assert!(holder.is_none(), "{shard} {range:?} is marked as garbage, but {holder:?} holds some of these keys");
+        // Do not delete the range as a whole if it overlaps an orphaned range, whose rows may be the last copy. That
+        // happens if a replica is quarantined while it installs a snapshot from after a split: the split-off rows are
+        // already orphaned, but the replica still holds their keys.
         if self.orphaned_ranges.overlapping(&range).next().is_some() || self.garbage.has_range_of(shard, replica) {
             self.garbage.add_unowned(shard, batch);
         } else {
@@ -84,13 +86,14 @@ impl KeySpace {
         }
     }
 
-    /// Turns the orphaned rows within `range` into garbage in this batch. If `replica` is given, only the rows that it
-    /// left behind are affected.
+    /// Marks the rows that were kept from former replicas within `range` as garbage, in this batch. If `replica` is
+    /// given, only the rows that it left behind are affected.
     pub fn drop_orphaned_ranges(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) {
         for part in self.orphaned_ranges.take(range, replica, batch) {
             let LeaderlessReplica { replica, shard, .. } = part.report;
-            // Garbage with a known range occupies its keys and is deleted immediately, so use it only if the keys are
-            // unused and no grace period is running.
+            // Garbage with a known range blocks its keys and is deleted immediately. Register the range only if nothing
+            // else uses the keys and no deletion is being delayed. Otherwise, leave the rows to the later sweep of all
+            // keys without an owner.
             if self.is_unused(&shard.range) && !self.garbage.is_in_grace_period() {
                 self.discard(shard.id, replica, shard.range, batch);
             } else {
@@ -126,9 +129,9 @@ impl KeySpace {
         self.reserved.remove(&shard);
     }
 
-    /// Ends the reservation of `shard`, and extends the range that its replica holds to the reserved one, since rows of
-    /// the snapshot may already be there.
-    pub fn hold_reserved(&mut self, shard: ShardId) {
+    /// Ends the key reservation for the incoming snapshot of `shard`, and makes the shard's replica the owner of the
+    /// reserved range, since rows of the snapshot may already be there.
+    pub fn convert_reservation_to_ownership(&mut self, shard: ShardId) {
         let Some(range) = self.reserved.remove(&shard) else { return };
         if self.held.get(shard).is_some_and(|held| !held.covers(&range)) {
             self.held.set(shard, &range);
@@ -160,20 +163,21 @@ impl Store {
         }
     }
 
-    /// Keeps the parts of `rows` outside `copied` as orphaned ranges.
+    /// Keeps the parts of `rows` that may be the last copy, as orphaned ranges. `copied` is the key range that is known
+    /// to have another copy.
     pub(super) fn keep_as_orphaned(&mut self, rows: &OrphanedRange, copied: Option<&KeyRange>, batch: &mut Batch) {
         for range in rows.range().subtract(Vec::from_iter(copied.cloned())) {
             probe!(Membership, "a store keeps rows of which it knows no other copy");
-            log::info!(shard = %rows.report.shard.id, ?range, "rows are kept until their keys are served elsewhere");
+            log::info!(shard = %rows.report.shard.id, ?range, "keeping the rows of a former replica until their keys are served elsewhere");
             self.cx.out.trace_events.push(TraceEvent::OrphanedRangeKept { range: range.clone() });
             self.cx.keys.orphaned_ranges.add(rows.narrowed_to(range), batch);
             self.reports.timers.store_heartbeat = self.cx.now;
         }
     }
 
-    /// Drops the parts of orphaned ranges that Prophet has reported as served by a shard leader.
-    pub(super) fn drop_served_orphans(&mut self, batch: &mut Batch) {
-        for ServedKeys { replica, range } in std::mem::take(&mut self.cx.keys.served_orphans) {
+    /// Drops the rows kept from former replicas, wherever Prophet has reported that another replica serves their keys.
+    pub(super) fn drop_orphans_served_elsewhere(&mut self, batch: &mut Batch) {
+        for ServedKeys { replica, range } in std::mem::take(&mut self.cx.keys.orphans_served_elsewhere) {
             read_trace::report(|| ReadTrace::OrphanDropped(range.clone()));
             self.cx.keys.drop_orphaned_ranges(&range, Some(replica), batch);
         }
@@ -185,7 +189,7 @@ impl Store {
     /// while the range of a quarantined replica is unknown, because its rows appear to have no owner. It must also wait
     /// while a snapshot has keys reserved: the sweep would skip those keys, and old rows would remain if the snapshot
     /// were aborted.
-    pub(super) fn may_sweep(&self) -> bool {
+    pub(super) fn can_sweep_garbage(&self) -> bool {
         let is_due = || self.cx.keys.reserved().len() == 0 && !self.cx.keys.garbage.is_in_grace_period();
         self.cx.keys.garbage.ranges().next().is_some() || self.has_unowned_rows() && is_due()
     }
@@ -203,9 +207,9 @@ impl Store {
         }
     }
 
-    /// Deletes as many garbage rows as one turn's budget allows.
+    /// Deletes as many garbage rows as one ready cycle's budget allows.
     pub(super) fn sweep_garbage(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        if !self.may_sweep() {
+        if !self.can_sweep_garbage() {
             return Ok(());
         }
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);

@@ -25,8 +25,8 @@ use crate::{
     wire::{LeaderlessReplica, decode, encode},
 };
 
-/// The key prefix of the orphaned ranges in [`Table::Meta`], a table that every file format has. The range's start key
-/// follows the prefix.
+/// The key prefix under which each [`OrphanedRange`] is stored in [`Table::Meta`]. That table is used because every
+/// file format has it. The range's start key follows the prefix.
 const PREFIX: &[u8] = b"remnant/";
 
 /// A key range whose rows a former replica left behind, and that may be the last copy.
@@ -55,13 +55,13 @@ impl OrphanedRange {
 
     /// Returns a copy that is narrowed to `range`. Panics unless `range` lies within this range.
     pub fn narrowed_to(&self, range: KeyRange) -> OrphanedRange {
-        assert!(self.range().covers(&range), "{range:?} is no part of the remnant {:?}", self.range());
+        assert!(self.range().covers(&range), "{range:?} is outside the orphaned range {:?}", self.range());
         let shard = Shard { range, ..self.report.shard.clone() };
         OrphanedRange { report: LeaderlessReplica { shard, ..self.report }, machine: self.machine.clone() }
     }
 }
 
-/// The orphaned ranges of a store.
+/// The key ranges whose rows a store keeps after their replica is gone, because no other copy is known.
 #[derive(Default)]
 pub struct OrphanedRanges {
     by_start: BTreeMap<Vec<u8>, OrphanedRange>,
@@ -119,7 +119,7 @@ impl OrphanedRanges {
 
     pub fn add(&mut self, orphan: OrphanedRange, batch: &mut Batch) {
         let range = orphan.range();
-        assert!(self.overlapping(range).next().is_none(), "the remnant {range:?} overlaps another one");
+        assert!(self.overlapping(range).next().is_none(), "orphaned range {range:?} overlaps another one");
         batch.put(Table::Meta, [PREFIX, &range.start].concat(), encode(&orphan).into());
         self.by_start.insert(range.start.clone(), orphan);
     }
@@ -128,17 +128,17 @@ impl OrphanedRanges {
     /// its ranges are affected. The caller must give the rows a new owner in the same batch.
     #[must_use]
     pub fn take(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) -> Vec<OrphanedRange> {
-        let is_meant = |orphan: &&OrphanedRange| replica.is_none_or(|replica| orphan.report.replica == replica);
-        let mut taken = Vec::new();
-        for whole in self.overlapping(range).filter(is_meant).cloned().collect::<Vec<_>>() {
+        let is_selected = |orphan: &&OrphanedRange| replica.is_none_or(|replica| orphan.report.replica == replica);
+        let mut removed = Vec::new();
+        for whole in self.overlapping(range).filter(is_selected).cloned().collect::<Vec<_>>() {
             self.by_start.remove(&whole.range().start);
             batch.delete(Table::Meta, [PREFIX, &whole.range().start].concat());
             for rest in whole.range().subtract(vec![range.clone()]) {
                 self.add(whole.narrowed_to(rest), batch);
             }
-            taken.push(whole.narrowed_to(whole.range().intersection(range).expect("they overlap")));
+            removed.push(whole.narrowed_to(whole.range().intersection(range).expect("ranges overlap")));
         }
-        taken
+        removed
     }
 }
 

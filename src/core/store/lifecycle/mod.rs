@@ -4,13 +4,13 @@
 //! |---|---|---|---|
 //! | nothing | `Creating` | `write_creations` | Prophet orders it, or a leader or a candidate sends it a message |
 //! | nothing, `AwaitingSnapshot` | `Creating` | `create_with_data` | a split or a recovery gives it existing rows |
-//! | `Creating` | active, `Quarantined` | `open_replica` | the next turn; at startup, for each replica on disk |
+//! | `Creating` | active, `Quarantined` | `open_replica` | the next ready cycle; at startup, for each replica on disk |
 //! | `AwaitingSnapshot`, `Serving` | `Installing` | `begin_install` | a snapshot is staged, and its stats match |
 //! | active | `Installing` | `begin_install` | an interrupted installation is found at startup |
 //! | `Installing` | `Serving` | `finish_install` | the staged rows have replaced the old ones |
 //! | open | `Quarantined` | `quarantine` | a row cannot be decoded, or an assertion in its raft group fails |
 //! | active | `Removing` | `mark_removed` | it was removed, or its shard was merged; `Quarantined` gets a flag |
-//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the end of this turn or the next |
+//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the end of this ready cycle or the next |
 //! | `Removing` | `Serving`, `AwaitingSnapshot` | `destroy_removed` | a recovery still needs its rows |
 //! | active | a tombstone | `erase`, `write_tombstone` | a recovery replaces it |
 //!
@@ -53,7 +53,7 @@ use crate::{
 pub(super) struct Lifecycle {
     /// For each shard whose replica was destroyed here, the lowest replica id that may still be created.
     min_replica_ids: BTreeMap<ShardId, ReplicaId>,
-    /// Replicas that the next turn creates on disk.
+    /// Replicas that the next ready cycle creates on disk.
     pub pending_creations: Vec<PendingCreation>,
     pub early_messages: EarlyMessages,
 }
@@ -82,7 +82,7 @@ enum RetireReason {
 
 /// Replica creation.
 impl Store {
-    /// Writes the replicas whose creation was requested since the last turn into `batch`.
+    /// Writes the replicas whose creation was requested since the last ready cycle into `batch`.
     pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for creation in std::mem::take(&mut self.lifecycle.pending_creations) {
             if let PendingCreation::First(shard) = &creation {
@@ -101,8 +101,9 @@ impl Store {
                 // Another replica or a snapshot has taken the key range since the creation was ordered.
                 PendingCreation::First(shard) if !self.cx.keys.is_free(shard.id, &shard.range) => {}
                 PendingCreation::First(shard) => {
-                    let replica = shard.peer_on(self.cx.id).expect("checked when it was ordered").replica;
-                    // Pin the boundaries of a cluster's initial shards, which come from `initial-split-keys`.
+                    let replica = shard.peer_on(self.cx.id).expect("shard has a peer on this store").replica;
+                    // The boundaries of a cluster's initial shards come from `initial-split-keys`. Pin them, so that
+                    // they are never merged away automatically.
                     let is_pinned = shard.epoch == Epoch::FIRST && !shard.range.start.is_empty();
                     let machine = match KvMachine::bootstrap(shard.clone()) {
                         machine if is_pinned => machine.with_pinned_boundary(),
@@ -138,7 +139,7 @@ impl Store {
     /// Opens the replicas that the last batch created, and delivers the messages that arrived before they existed.
     pub(super) fn open_created_replicas(&mut self, view: &View) -> Result<(), EngineError> {
         while let Some(&shard) = self.replicas.in_state(StateKind::Creating).first() {
-            let ReplicaState::Creating(creating) = self.replicas[shard].state() else { unreachable!("it is listed") };
+            let ReplicaState::Creating(creating) = self.replicas[shard].state() else { unreachable!("replica is indexed as Creating") };
             let first_leader = creating.first_leader;
             let early = self.lifecycle.early_messages.take(shard);
             self.open_replica(shard, view)?;
@@ -171,7 +172,7 @@ impl Store {
         let rng = self.cx.rng.fork();
         let opened = catch_replica_fault(|| {
             let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.liveness.ticks, view)?;
-            invariant!(!self.was_destroyed(shard, group.replica()), "{shard}: a destroyed replica comes back");
+            invariant!(!self.was_destroyed(shard, group.replica()), "{shard}: reopened a destroyed replica");
             if self.is_fenced(group.replica()) {
                 group.leave();
             } else {
@@ -181,8 +182,8 @@ impl Store {
         });
         match opened?.and_then(|open| self.initial_state(shard, open)) {
             Ok(state) => _ = self.replicas.set_state(shard, state),
-            Err(why) => {
-                self.quarantine_unopened(shard, why, view);
+            Err(reason) => {
+                self.quarantine_unopened(shard, reason, view);
                 return Ok(());
             }
         }
@@ -240,7 +241,7 @@ impl Store {
         *installing
     }
 
-    /// Quarantines the replica of `shard`, recording `reason`. Does nothing unless the replica is open.
+    /// Quarantines the replica of `shard`, recording `reason`. Does nothing if the replica has no raft group.
     pub(super) fn quarantine(&mut self, shard: ShardId, reason: String) {
         let Some(group) = self.replicas.group(shard) else { return };
         let quarantined = Quarantined {
@@ -262,8 +263,8 @@ impl Store {
         if replica.is_none() {
             log::error!(
                 %shard,
-                "the replica's id cannot be read: this store takes no other one of its shard until it hears that the \
-                 one here was removed"
+                "the replica's id cannot be read: this store accepts no other replica of the shard until it learns \
+                 that this one was removed"
             );
         }
         self.cx.out.trace_events.push(TraceEvent::Quarantined { shard, replica: *replica, reason: reason.clone() });
@@ -290,10 +291,10 @@ impl Store {
     pub(super) fn destroy_removed(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
             // Keep a replica whose rows a recovery still needs, even if it has applied its own removal.
-            let stays = self.jobs.recoveries.has(shard);
-            planted!(ReadAfterRemoval, let stays = {
+            let must_keep = self.jobs.recoveries.has(shard);
+            planted!(ReadAfterRemoval, let must_keep = {
                 // The planted bug: keep the replica, and let it serve reads, until a newer one replaces it.
-                stays
+                must_keep
                     || self.replicas.group(shard).map(Group::replica).is_some_and(|replica| {
                         let is_new = !self.was_destroyed(shard, replica);
                         self.lifecycle.min_replica_ids.insert(shard, ReplicaId(replica.0 + 1));
@@ -301,7 +302,7 @@ impl Store {
                     })
             });
             let is_quarantined = self.replicas.is_in_state(shard, StateKind::Quarantined);
-            if stays && !is_quarantined {
+            if must_keep && !is_quarantined {
                 self.replicas.change_active(shard, |open| match open.group.machine() {
                     Some(_) => ReplicaState::Serving(open),
                     None => ReplicaState::AwaitingSnapshot(open),
@@ -354,10 +355,10 @@ impl Store {
         Group::<KvMachine>::erase_unopened(shard, batch)?;
         batch.delete(Table::Install, group_key(shard));
         stage_id.into_iter().for_each(|stage| self.jobs.incoming_snapshots.discard(stage));
-        self.cx.keys.hold_reserved(shard);
+        self.cx.keys.convert_reservation_to_ownership(shard);
         match self.cx.keys.release(shard) {
             Some(range) => self.cx.keys.discard(shard, replica, range, batch),
-            None => self.cx.keys.garbage.add_unknown(shard, replica, batch),
+            None => self.cx.keys.garbage.add_unknown_range(shard, replica, batch),
         }
         self.on_quarantine_changed();
         Ok(erased)
@@ -372,7 +373,7 @@ impl Store {
         batch.put(Table::Tombstone, group_key(shard), min_next.0.to_be_bytes().to_vec().into());
         self.lifecycle.min_replica_ids.insert(shard, min_next);
         self.retire(erased, RetireReason::Removed);
-        log::info!(%shard, %replica, "a replica was removed and is destroyed");
+        log::info!(%shard, %replica, "destroyed a replica that was removed from its shard");
         self.cx.out.trace_events.push(TraceEvent::Destroyed { shard, replica });
     }
 
@@ -380,10 +381,10 @@ impl Store {
         for row in view.scan(Table::Tombstone, &[], &[])? {
             let (key, value) = row?;
             let number = |bytes: &[u8]| bytes.try_into().map(u64::from_be_bytes);
-            let damaged = |_| EngineError::CorruptRow(format!("the row {key:?} of the tombstones"));
+            let corrupt = |_| EngineError::CorruptRow(format!("invalid row {key:?} in the tombstone table"));
             self.lifecycle
                 .min_replica_ids
-                .insert(ShardId(number(&key).map_err(damaged)?), ReplicaId(number(&value).map_err(damaged)?));
+                .insert(ShardId(number(&key).map_err(corrupt)?), ReplicaId(number(&value).map_err(corrupt)?));
         }
         Ok(())
     }
@@ -411,16 +412,16 @@ impl Store {
         self.jobs.polls.mark_dirty(shard);
         replica.refuse_queued_requests(&mut self.cx);
         self.jobs.consistent_snapshots.fail_confirmations(shard, &mut self.cx.out);
-        let why = match reason {
+        let message = match reason {
             RetireReason::Removed => "the replica was removed from its shard",
             RetireReason::Quarantined => "the replica was quarantined",
         };
         for token in self.cx.waiting.tokens_of(shard) {
             probe!(Membership, "a replica is destroyed or quarantined while requests wait");
-            self.fail_as_unknown(token, why);
+            self.fail_as_unknown(token, message);
         }
-        // Pinned views outlive a removed replica. A quarantined replica's rows may be corrupt in those views too, and
-        // must not be served.
+        // Consistent snapshots and exports keep serving a removed replica's rows from their pinned views. They must
+        // stop serving a quarantined replica, whose rows may be corrupt in those views too.
         if reason == RetireReason::Quarantined {
             self.jobs.consistent_snapshots.remove_shard(shard);
             self.jobs.exports.abort_quarantined(shard, &mut self.cx.out);

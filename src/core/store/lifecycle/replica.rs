@@ -41,9 +41,11 @@ pub struct Replica {
     pub histories: Histories,
     /// The known locks and the requests that wait for them. Only a leader has any.
     pub locks: Option<ShardLockQueues>,
-    /// The shard's stats when a split found only a single key in it. No split is tried again until they change.
+    /// The shard's stats at the time when a split failed because the shard has only one key. No further split by size
+    /// is tried until the stats change.
     pub single_key_stats: Option<ShardStats>,
-    /// Since when the shard is unchanged. `None` if it is too large to merge, or has not been measured yet.
+    /// The period for which the shard has had no changes, which decides when it may be merged. `None` if it is too
+    /// large to merge, or has not been measured yet.
     pub idle: Option<IdlePeriod>,
     /// The highest epoch version seen in each member's messages. Only tracked by a leader with an unconfirmed merge.
     pub member_versions: Option<BTreeMap<ReplicaId, u64>>,
@@ -55,7 +57,8 @@ pub struct Replica {
 /// The period for which a shard's stats have not changed.
 #[derive(Clone, Copy)]
 pub struct IdlePeriod {
-    /// The stats that were last seen. A merge resets them to `None`, so that it does not count as a change.
+    /// The stats that were last seen. A merge resets them to `None`, so that the absorbed rows do not end the idle
+    /// period.
     pub stats: Option<ShardStats>,
     pub since: Instant,
 }
@@ -74,8 +77,8 @@ pub enum ReplicaState {
     Installing(Box<OpenReplica>, Box<Installing>),
     /// The replica is corrupt, or failed an assertion. It does nothing until it is destroyed or the store restarts.
     Quarantined(Box<Quarantined>),
-    /// The replica was removed from its shard. It stays active until the end of a turn, and is then destroyed. The
-    /// range holds the keys that are known to have another copy.
+    /// The replica was removed from its shard. It stays active until the end of a ready cycle, and is then destroyed.
+    /// The key range, if any, is the part of its data that is known to have another copy and may be deleted.
     Removing(Box<OpenReplica>, Option<Box<KeyRange>>),
 }
 
@@ -138,7 +141,7 @@ pub struct Quarantined {
     pub peers: Vec<Peer>,
     /// The staging id of the snapshot's rows, if the quarantine interrupted an installation.
     pub stage_id: Option<u64>,
-    /// Whether the replica was removed from its shard. If so, the next turn destroys it.
+    /// Whether the replica was removed from its shard. If so, the next ready cycle destroys it.
     pub is_removed: bool,
 }
 
@@ -222,8 +225,8 @@ impl Replica {
         self.group().is_some_and(Group::is_leader)
     }
 
-    /// Moves the key changes that the state machine applied in this turn into the histories. Returns `None` if there
-    /// were none.
+    /// Moves the key changes that the state machine applied in this ready cycle into the change histories for watches
+    /// and backups. Returns `None` if there were none.
     pub fn record_changes(&mut self) -> Option<AppendedChanges> {
         let changes = self.state.active_mut()?.group.machine_mut()?.take_watch_events();
         (changes.len() > 0).then(|| self.histories.append(self.shard, changes))
@@ -232,7 +235,7 @@ impl Replica {
     /// Converts the error with which the raft group rejected a request into the error for the client.
     pub fn to_refusal(&self, refused: Refused) -> Refusal {
         match self.group().and_then(route) {
-            Some(here) => refusal(refused, here),
+            Some(local_route) => refusal(refused, local_route),
             None => RefusalCause::NoSuchShard(self.shard).into(),
         }
     }
@@ -243,7 +246,7 @@ impl Replica {
 #[derive(Default)]
 pub struct Replicas {
     by_shard: ByShard<Box<Replica>>,
-    /// The shards in each replica state. This index saves a turn from scanning all replicas.
+    /// The shards in each replica state. This index saves a ready cycle from scanning all replicas.
     by_state: [BTreeSet<ShardId>; StateKind::COUNT],
 }
 
@@ -321,7 +324,7 @@ impl Replicas {
         self.get(shard).map(Replica::state)
     }
 
-    /// Returns all replicas, ordered by shard id. A store has thousands, so an ordinary turn must not call this.
+    /// Returns all replicas, ordered by shard id. A store has thousands, so an ordinary ready cycle must not call this.
     pub fn iter(&self) -> impl Iterator<Item = &Replica> {
         self.by_shard.iter().map(|(_, replica)| replica.as_ref())
     }
@@ -386,7 +389,7 @@ impl Replicas {
             .all(|state| self.in_state(*state).is_empty())
     }
 
-    /// Returns the shards whose replica is marked as removed, and will be destroyed by the next turn.
+    /// Returns the shards whose replica is marked as removed, and will be destroyed by the next ready cycle.
     pub fn removed(&self) -> impl Iterator<Item = ShardId> {
         let quarantined = self.all_quarantined().filter(|(_, quarantined)| quarantined.is_removed);
         self.in_state(StateKind::Removing).iter().copied().chain(quarantined.map(|(shard, _)| shard))
@@ -445,9 +448,9 @@ impl Replicas {
     }
 }
 
-fn refusal(refused: Refused, here: ShardRoute) -> Refusal {
+fn refusal(refused: Refused, local_route: ShardRoute) -> Refusal {
     match refused {
-        Refused::NotLeader => RefusalCause::NotLeader(Box::new(here)).into(),
+        Refused::NotLeader => RefusalCause::NotLeader(Box::new(local_route)).into(),
         Refused::Overloaded => Refusal::overloaded(refused.to_string()),
         Refused::Transferring | Refused::ChangePending | Refused::RemovesLeader | Refused::WouldLoseQuorum => {
             Refusal::unavailable(refused.to_string())

@@ -18,17 +18,18 @@ use crate::{
 const PAGE_BYTES: usize = 4096;
 
 impl Store {
-    /// Enables reader threads, so that turns do not wait for the disk. The node must then run each [`Send::Read`] and
-    /// [`Send::Scan`].
+    /// Enables reader threads, so that ready cycles do not wait for the disk. The node must then run each
+    /// [`Send::Read`] and [`Send::Scan`].
     pub fn enable_readers(&mut self) {
         self.jobs.readers.enable(&self.cx.config, SCAN_BYTES_MAX.get() as u64);
     }
 
-    /// Parks the confirmed read `token`, which needs an uncached row of `view`, and starts a prefetch. A later turn
-    /// serves the read. Returns false if the read cannot be parked and must be rejected.
+    /// Suspends the read request `token`, whose read index is confirmed but which needs an uncached row of `view`, and
+    /// starts a prefetch. A later ready cycle serves the read. Returns false if the read cannot be parked and must be
+    /// rejected.
     pub(in crate::store) fn prefetch_read(&mut self, token: u64, miss: Box<CacheMiss>, view: &View) -> bool {
         probe!(Reads, "a read waits until its cold rows are read");
-        let request = self.cx.waiting.get(token).expect("it has just been tried");
+        let request = self.cx.waiting.get(token).expect("read is pending");
         let shard = request.shard;
         let op = request.op.clone();
         let rows = view.prefetcher();
@@ -85,10 +86,10 @@ impl Store {
         shard: ShardId,
         read: impl FnOnce() -> ReadOutput + std::marker::Send + 'static,
     ) -> Result<(), EngineError> {
-        self.jobs.readers.read_page(shard, read).map_or(Ok(()), |done| self.handle_read_output(done))
+        self.jobs.readers.read_page(shard, read).map_or(Ok(()), |output| self.handle_read_output(output))
     }
 
-    /// Handles the result of a read job. An error is saved, and returned by the next turn.
+    /// Handles the result of a read job. An error is saved, and returned by the next ready cycle.
     pub(in crate::store) fn on_read_result(&mut self, ReadResult { output, shard, error }: ReadResult) {
         if matches!(output, ReadOutput::ConsistentSnapshotPage(_) | ReadOutput::ExportPage(_)) {
             self.jobs.readers.pages_in_flight -= 1;
@@ -98,8 +99,8 @@ impl Store {
         }
     }
 
-    fn handle_read_output(&mut self, done: ReadOutput) -> Result<(), EngineError> {
-        match done {
+    fn handle_read_output(&mut self, output: ReadOutput) -> Result<(), EngineError> {
+        match output {
             ReadOutput::Request(shard, token) => {
                 self.with_group(shard, |group| group.resume_read(token));
                 self.cx.dirty_shards.insert(shard);
@@ -118,8 +119,8 @@ impl Store {
                 self.with_group(shard, |group| group.retry_log_read());
                 self.cx.dirty_shards.insert(shard);
             }
-            ReadOutput::BackgroundWork(slice) => {
-                self.jobs.readers.misses.entry(slice).or_default().is_prefetching = false
+            ReadOutput::BackgroundWork(kind) => {
+                self.jobs.readers.misses.entry(kind).or_default().is_prefetching = false
             }
             ReadOutput::ConsistentSnapshotPage(read) => {
                 let page = self.jobs.consistent_snapshots.finish_page(read, &self.disk.corruption, &mut self.cx.out)?;
@@ -130,21 +131,22 @@ impl Store {
                 self.send_page(page);
             }
             ReadOutput::Chunk(read) => {
-                let broken = self.jobs.outgoing_snapshots.on_chunk_read(read)?;
-                self.quarantine_all(Vec::from_iter(broken));
+                let failed = self.jobs.outgoing_snapshots.on_chunk_read(read)?;
+                self.quarantine_all(Vec::from_iter(failed));
             }
         }
         Ok(())
     }
 
     /// Times out the prefetches for committed entries. If one takes longer than an election timeout, the disk may be
-    /// hung. The next turn then blocks on the disk too, so that this store goes silent and others take over its shards.
+    /// hung. The next ready cycle then blocks on the disk too, so that this store goes silent and others take over its
+    /// shards.
     pub(in crate::store) fn tick_readers(&mut self) {
         let ticks_max = self.cx.config.group.election_ticks;
         self.jobs.readers.entry_prefetch_ticks.values_mut().for_each(|ticks| *ticks += 1);
-        let late: Vec<_> =
+        let timed_out: Vec<_> =
             self.jobs.readers.entry_prefetch_ticks.extract_if(.., |_, ticks| *ticks > ticks_max).collect();
-        for (shard, _) in late {
+        for (shard, _) in timed_out {
             self.retry_entries(shard, PrefetchOutcome::TimedOut);
         }
     }
@@ -160,7 +162,7 @@ impl Store {
         self.jobs.readers.failure.take().map_or(Ok(()), Err)
     }
 
-    /// Hands the read jobs queued in this turn to the node.
+    /// Hands the read jobs queued in this ready cycle to the node.
     #[inline]
     pub(in crate::store) fn send_jobs(&mut self) {
         if !self.jobs.readers.jobs.is_empty() {

@@ -24,8 +24,8 @@ pub enum ReadQueue {
     Bulk,
 }
 
-/// The kinds of background work that run incrementally, a limited amount per turn. Each kind has at most one prefetch
-/// in flight.
+/// The kinds of background work that run incrementally, a limited amount per ready cycle. Each kind has at most one
+/// prefetch in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BackgroundWork {
     Splits,
@@ -33,10 +33,10 @@ pub enum BackgroundWork {
     /// A new leader's scan for locks and TTLs.
     LeaderScans,
     /// A leader's scan of its rows before it removes a voter that may hold the last intact copy of a value.
-    LastCopies,
+    LastCopyChecks,
     Garbage,
     /// The deletion of the staged rows of aborted snapshots.
-    StaleStages,
+    StaleStagedRows,
     Installations,
 }
 
@@ -88,7 +88,7 @@ impl ReadJob {
         let (output, result) = match self.expiry {
             // Skip expired requests. Otherwise an overloaded disk would serve only requests that have already timed
             // out.
-            Some((timeout, late)) if waited >= timeout => (late, Ok(())),
+            Some((timeout, expired_output)) if waited >= timeout => (expired_output, Ok(())),
             _ => (self.work)(),
         };
         Box::new(ReadResult { output, shard: self.shard, error: result.err() })
@@ -106,7 +106,7 @@ pub(super) fn ignore_non_fatal(prefetch: impl FnOnce() -> Result<(), EngineError
 
 impl fmt::Debug for ReadJob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReadJob").field("lane", &self.queue).field("shard", &self.shard).finish()
+        f.debug_struct("ReadJob").field("queue", &self.queue).field("shard", &self.shard).finish()
     }
 }
 

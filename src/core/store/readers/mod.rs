@@ -1,17 +1,19 @@
-//! Keeps turns from blocking on the disk. The store hands each read of *cold* (uncached) rows to its node as a
+//! Keeps ready cycles from blocking on the disk. The store hands each read of *cold* (uncached) rows to its node as a
 //! [`ReadJob`], which runs on a reader thread and comes back as an input. There are two kinds of jobs.
 //!
 //! - A page of a consistent snapshot or an export, and a chunk of a raft snapshot, depend only on a pinned view. The
 //!   job performs the whole read.
-//! - All other work needs the current state of the store, so it runs in a turn with [`BlockingMode::NonBlocking`]. On a
-//!   cold row the work fails without changing anything, a job [prefetches](prefetch) the rows, and the work is retried.
-//!   No result from another thread can therefore be stale. Work that keeps missing eventually blocks on the disk, since
-//!   the caches are evidently too small.
+//! - All other work needs the current state of the store, so it runs in a ready cycle with
+//!   [`BlockingMode::NonBlocking`]. On a cold row the work fails without changing anything, a job
+//!   [prefetches](prefetch) the rows, and the work is retried. No result from another thread can therefore be stale.
+//!   Work that keeps missing eventually blocks on the disk, since the caches are evidently too small.
 //!
-//! Without reader threads, as in stories and after a corrupt page was found, a store does all reads in its turns.
+//! Without reader threads, as in stories and after a corrupt page was found, a store does all reads in its ready
+//! cycles.
 //!
 //! Invariants:
-//! - a turn never blocks on a user row unless its code explicitly allows that (asserted in `engine/blocking_mode.rs`);
+//! - a ready cycle never blocks on a user row unless its code explicitly allows that (asserted in
+//!   `engine/blocking_mode.rs`);
 //! - the pages being read fit into the memory for responses (asserted).
 
 mod drive;
@@ -29,10 +31,11 @@ use crate::{
     types::ShardId,
 };
 
-/// The maximum number of pages that are read concurrently. The limit is lower if the response memory cannot hold them.
+/// The maximum number of export or consistent snapshot pages that are read concurrently. The limit is lower if they
+/// would not fit into [`StoreConfig::response_bytes_max`].
 const PAGES_MAX: usize = 4;
 /// After this many consecutive cache misses, a background task blocks on the disk instead of prefetching again.
-const MISSES_MAX: u8 = 3;
+const CACHE_MISSES_MAX: u8 = 3;
 
 /// The read jobs that a store has queued or running on reader threads.
 #[derive(Default)]
@@ -46,7 +49,7 @@ pub struct Readers {
     pages_max: usize,
     /// For each shard that is prefetching rows for its entries, the ticks since the prefetch began.
     entry_prefetch_ticks: BTreeMap<ShardId, usize>,
-    /// The first disk error that a job has reported. The next turn returns it, which makes the node exit.
+    /// The first disk error that a job has reported. The next ready cycle returns it, which makes the node exit.
     failure: Option<EngineError>,
 }
 
@@ -68,7 +71,7 @@ impl Readers {
         self.is_enabled
     }
 
-    /// Returns whether the next turn has a job or an error to pass to the node.
+    /// Returns whether the next ready cycle has a job or an error to pass to the node.
     #[inline]
     pub fn has_work(&self) -> bool {
         !self.jobs.is_empty() || self.failure.is_some()
@@ -77,12 +80,12 @@ impl Readers {
     /// Queues `read` for a reader thread. An error of the read is attributed to `shard`.
     pub fn submit(
         &mut self,
-        lane: ReadQueue,
+        queue: ReadQueue,
         shard: Option<ShardId>,
         read: impl FnOnce() -> (ReadOutput, Result<(), EngineError>) + Send + 'static,
     ) -> &mut ReadJob {
-        assert!(self.is_enabled, "a store without readers has a job");
-        self.jobs.push_mut(ReadJob::new(lane, shard, Box::new(read)))
+        assert!(self.is_enabled, "read job submitted while reader threads are disabled");
+        self.jobs.push_mut(ReadJob::new(queue, shard, Box::new(read)))
     }
 
     /// Returns whether another page read may start without exceeding the concurrency limit.
@@ -102,10 +105,10 @@ impl Readers {
         None
     }
 
-    /// Returns whether background work of the kind `slice` is waiting for a prefetch.
+    /// Returns whether background work of this `kind` is waiting for a prefetch.
     #[inline]
-    pub fn is_prefetching(&self, slice: BackgroundWork) -> bool {
-        !self.misses.is_empty() && self.misses.get(&slice).is_some_and(|missed| missed.is_prefetching)
+    pub fn is_prefetching(&self, kind: BackgroundWork) -> bool {
+        !self.misses.is_empty() && self.misses.get(&kind).is_some_and(|missed| missed.is_prefetching)
     }
 
     /// Runs one increment of background work, which scans at most about `bytes` of `view`, up to the key `end`. Returns
@@ -113,29 +116,30 @@ impl Readers {
     /// [`EngineError::NotCached`].
     ///
     /// `work` must return that error even if it has already processed some rows. If a prefetch evicts its own rows,
-    /// each attempt processes only one or two, and only the miss count breaks that cycle.
+    /// each attempt processes only a row or two. The errors are counted, so that such work eventually blocks on the
+    /// disk instead.
     pub fn try_background_work<T>(
         &mut self,
-        slice: BackgroundWork,
+        kind: BackgroundWork,
         (view, end, bytes): (&View, &[u8], u64),
         work: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<Option<T>, EngineError> {
-        if self.is_prefetching(slice) {
+        if self.is_prefetching(kind) {
             return Ok(None);
         }
-        let times = self.misses.remove(&slice).map_or(0, |missed| missed.count);
+        let miss_count = self.misses.remove(&kind).map_or(0, |missed| missed.count);
         let blocking_mode =
-            if self.is_enabled && times < MISSES_MAX { BlockingMode::NonBlocking } else { BlockingMode::Blocking };
+            if self.is_enabled && miss_count < CACHE_MISSES_MAX { BlockingMode::NonBlocking } else { BlockingMode::Blocking };
         let miss = match blocking_mode.run(work) {
             Err(EngineError::NotCached(miss)) => miss,
             result => return result.map(Some),
         };
         probe!(Overload, "a slice of background work waits until its cold rows are read");
-        self.misses.insert(slice, MissState { count: times + 1, is_prefetching: true });
+        self.misses.insert(kind, MissState { count: miss_count + 1, is_prefetching: true });
         let rows = view.prefetcher();
         let end = end.to_vec();
         self.submit(ReadQueue::Bulk, None, move || {
-            (ReadOutput::BackgroundWork(slice), prefetch::background_work(&rows, slice, &miss, &end, bytes))
+            (ReadOutput::BackgroundWork(kind), prefetch::background_work(&rows, kind, &miss, &end, bytes))
         });
         Ok(None)
     }

@@ -7,7 +7,7 @@ use super::job::{BackgroundWork, ignore_non_fatal};
 use crate::{
     engine::{CacheMiss, EngineError, PrefetchDepth, Prefetcher, Table},
     shard::{Command, needs_old_value},
-    store::budget::SLICE_ROWS,
+    store::budget::BUDGET_ROWS,
     types::{KeyRange, Order},
     wire::{Op, RangeOp, TxnOp, decode},
 };
@@ -16,7 +16,7 @@ use crate::{
 const KEYS_MAX: usize = 512;
 /// The bytes of rows prefetched for a command that scans a range, such as a sweep of deleted rows.
 const COMMAND_SCAN_BYTES: usize = 1 << 20;
-/// The assumed size of a short row in bytes, used to turn a byte limit into a row limit.
+/// The assumed size of a short row in bytes, used to convert a byte limit into a row limit.
 const SHORT_ROW_BYTES: usize = 64;
 
 /// Prefetches the rows for the read `op`. `page_bytes` is the maximum size of a result page.
@@ -60,9 +60,9 @@ pub fn request_after_miss(rows: &Prefetcher, op: &Op, miss: &CacheMiss, page_byt
         Op::Scan { detail, .. } if !detail.has_values() && !miss.is_in_value_log => PrefetchDepth::Header,
         _ => PrefetchDepth::Value,
     };
-    let behind_value = KeyRange::of_key(&miss.key).end;
+    let after_miss = KeyRange::of_key(&miss.key).end;
     let range = match (op, &miss.scan_end) {
-        (Op::Scan { range, order: Order::Descending, .. }, None) => (&range.start[..], &behind_value[..]),
+        (Op::Scan { range, order: Order::Descending, .. }, None) => (&range.start[..], &after_miss[..]),
         (_, end) => (&miss.key[..], end.as_deref().unwrap_or_default()),
     };
     ignore_non_fatal(|| {
@@ -91,7 +91,7 @@ pub fn entries(rows: &Prefetcher, miss: &CacheMiss, entries: &[Bytes], keys_max:
             Some(end) => rows.prefetch_range(
                 miss.table,
                 (&miss.key, end),
-                (SLICE_ROWS.get(), COMMAND_SCAN_BYTES),
+                (BUDGET_ROWS.get(), COMMAND_SCAN_BYTES),
                 PrefetchDepth::Header,
             )?,
             None => wanted.insert(
@@ -124,20 +124,20 @@ pub fn log(rows: &Prefetcher, miss: &CacheMiss, bytes: u64) -> Result<(), Engine
 /// Prefetches the rows for one increment of background work, from the uncached row in `miss` up to `end`.
 pub fn background_work(
     rows: &Prefetcher,
-    slice: BackgroundWork,
+    kind: BackgroundWork,
     miss: &CacheMiss,
     end: &[u8],
     bytes: u64,
 ) -> Result<(), EngineError> {
     let range = (&miss.key[..], miss.scan_end.as_deref().unwrap_or(end));
-    let limits = (SLICE_ROWS.get(), bytes as usize);
+    let limits = (BUDGET_ROWS.get(), bytes as usize);
     ignore_non_fatal(|| {
-        match slice {
+        match kind {
             BackgroundWork::LeaderScans => rows.prefetch_flagged((&miss.key, end), limits.0),
             BackgroundWork::Merges => {
                 rows.prefetch_range(miss.table, range, (usize::MAX, limits.1), PrefetchDepth::Value)
             }
-            BackgroundWork::LastCopies => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Value),
+            BackgroundWork::LastCopyChecks => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Value),
             // An installation first deletes the old rows, and then moves the staged ones. Only the move needs the
             // values.
             BackgroundWork::Installations if miss.table == Table::Stage => {
@@ -145,10 +145,11 @@ pub fn background_work(
             }
             BackgroundWork::Splits
             | BackgroundWork::Garbage
-            | BackgroundWork::StaleStages
+            | BackgroundWork::StaleStagedRows
             | BackgroundWork::Installations => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Header),
         }?;
-        // Fetch the missed value explicitly: a row's header may be longer than its first byte suggests.
+        // If the miss was in the value log, fetch that value explicitly. Prefetching only the headers can skip it,
+        // because a row's header may be longer than its first byte suggests.
         if miss.is_in_value_log { rows.prefetch_keys(miss.table, &[(&miss.key, PrefetchDepth::Value)]) } else { Ok(()) }
     })
 }

@@ -80,7 +80,7 @@ pub struct SnapshotShardView {
     range: KeyRange,
     /// The leader's term and the last log index when the view was pinned.
     log_position: (u64, u64),
-    /// The shard time when the view was pinned, in milliseconds.
+    /// The time on the shard's TTL clock when the view was pinned, in milliseconds.
     time: u64,
     /// An upper bound for the Unix time in milliseconds at `time`, if known. See [`ShardViewTime`].
     unix_millis: Option<u64>,
@@ -116,12 +116,12 @@ struct PinnedSnapshot {
     purpose: SnapshotPurpose,
     /// When this store pinned the view.
     since: Instant,
-    /// The shards that may join the snapshot, if their logs stay unchanged. `None` once the coordinator's `Resume` step
-    /// has taken them.
+    /// The shards that may join the snapshot, if their logs stay unchanged. `None` once the coordinator has sent
+    /// `Resume`, which starts their leadership checks.
     candidates: Option<Vec<SnapshotShardView>>,
     /// The shards whose leadership is being confirmed, keyed by the token of the confirming read.
     confirming: BTreeMap<u64, SnapshotShardView>,
-    /// The confirmed shards, keyed by start key.
+    /// The shards that this snapshot serves, because a quorum has confirmed their leader, keyed by start key.
     shard_views: BTreeMap<Vec<u8>, SnapshotShardView>,
     /// The pending `Resume` request, which waits for the leadership confirmations.
     ticket: Option<Ticket>,
@@ -134,12 +134,12 @@ impl PinnedSnapshot {
         self.shard_views
             .range(..=key.to_vec())
             .next_back()
-            .map(|(_, piece)| piece)
-            .filter(|piece| piece.range.contains(key))
+            .map(|(_, shard_view)| shard_view)
+            .filter(|shard_view| shard_view.range.contains(key))
     }
 
     fn ranges(&self) -> ConsistentSnapshotReply {
-        ConsistentSnapshotReply::ShardViews(self.shard_views.values().map(|piece| piece.range.clone()).collect())
+        ConsistentSnapshotReply::ShardViews(self.shard_views.values().map(|shard_view| shard_view.range.clone()).collect())
     }
 }
 
@@ -149,21 +149,21 @@ pub struct ConsistentSnapshots {
     pause: Option<WritePause>,
     /// The earliest time at which the next write pause may start.
     cooldown_until: Instant,
-    /// An administrator's latest snapshot attempt, unless it was resumed, and the time until which other users'
-    /// snapshots are rejected.
+    /// Reserves the next write pause for an administrator: the id of that snapshot attempt, and the time until which
+    /// other users' snapshots are rejected. Cleared when the attempt reaches its `Resume` step.
     admin_reservation: Option<(ConsistentSnapshotId, Instant)>,
     /// Until this time, all write pauses are reserved for the consistent snapshots that scans share
     /// ([`SnapshotPurpose::Shared`]).
-    shared_until: Instant,
-    held: BTreeMap<ConsistentSnapshotId, PinnedSnapshot>,
-    /// The queued requests for rows, which the next turn serves.
+    reserved_for_shared_until: Instant,
+    pinned: BTreeMap<ConsistentSnapshotId, PinnedSnapshot>,
+    /// The queued requests for rows, which the next ready cycle serves.
     page_requests: VecDeque<QueuedPageRequest>,
 }
 
 impl ConsistentSnapshots {
     /// Returns the number of pinned views, plus one if writes are paused.
     pub fn len(&self) -> usize {
-        self.held.len() + usize::from(self.is_paused())
+        self.pinned.len() + usize::from(self.is_paused())
     }
 
     pub fn is_paused(&self) -> bool {
@@ -178,10 +178,9 @@ impl ConsistentSnapshots {
         true
     }
 
-    /// Removes and returns Prophet's orders that were deferred during the write pause for the consistent snapshot
-    /// `cut`.
-    pub fn take_orders(&mut self, cut: ConsistentSnapshotId) -> BTreeMap<ShardId, ShardOrder> {
-        let pause = self.pause.as_mut().filter(|pause| pause.snapshot_id == cut);
+    /// Removes and returns Prophet's orders that were deferred during the write pause for the consistent snapshot `id`.
+    pub fn take_orders(&mut self, id: ConsistentSnapshotId) -> BTreeMap<ShardId, ShardOrder> {
+        let pause = self.pause.as_mut().filter(|pause| pause.snapshot_id == id);
         pause.map(|pause| std::mem::take(&mut pause.orders)).unwrap_or_default()
     }
 
@@ -189,7 +188,7 @@ impl ConsistentSnapshots {
     pub fn defer_write(&mut self, write: PendingDataRequest, waiting: &mut PendingDataRequests) {
         probe!(ConsistentSnapshots, "a write waits for a cut");
         waiting.park(&write);
-        self.pause.as_mut().expect("the caller has looked").writes.push(write);
+        self.pause.as_mut().expect("caller checked that writes are paused").writes.push(write);
     }
 
     pub fn paused_writes(&self) -> impl Iterator<Item = &PendingDataRequest> {
@@ -198,37 +197,38 @@ impl ConsistentSnapshots {
 
     /// Resets the idle timeout of a consistent snapshot, because its coordinator has sent a request.
     pub fn keep_alive(&mut self, id: ConsistentSnapshotId, now: Instant) {
-        if let Some(cut) = self.held.get_mut(&id) {
-            cut.last_request_at = now;
+        if let Some(snapshot) = self.pinned.get_mut(&id) {
+            snapshot.last_request_at = now;
         }
     }
 
     /// Returns the key ranges that this store serves in a consistent snapshot.
     pub fn served_ranges(&self, id: ConsistentSnapshotId) -> ConsistentSnapshotReply {
-        self.held.get(&id).map_or(ConsistentSnapshotReply::NotFound, PinnedSnapshot::ranges)
+        self.pinned.get(&id).map_or(ConsistentSnapshotReply::NotFound, PinnedSnapshot::ranges)
     }
 
     /// Builds the response to [`ConsistentSnapshotStep::Revisions`].
     pub fn revisions(&self, id: ConsistentSnapshotId, cx: &Context) -> ConsistentSnapshotReply {
-        let Some(cut) = self.held.get(&id) else { return ConsistentSnapshotReply::NotFound };
-        let pieces = cut.shard_views.values().map(|piece| ShardViewRevision {
-            range: piece.range.clone(),
-            revision: piece.revision,
-            locked: piece.locked.clone(),
-            more_locks_from: piece.more_locks_from.clone(),
+        let Some(snapshot) = self.pinned.get(&id) else { return ConsistentSnapshotReply::NotFound };
+        let revisions = snapshot.shard_views.values().map(|shard_view| ShardViewRevision {
+            range: shard_view.range.clone(),
+            revision: shard_view.revision,
+            locked: shard_view.locked.clone(),
+            more_locks_from: shard_view.more_locks_from.clone(),
         });
-        let time_of = |piece: &SnapshotShardView| {
-            Some(ShardViewTime { shard: piece.shard, time: piece.time, stamp: piece.unix_millis? })
+        let time_of = |shard_view: &SnapshotShardView| {
+            Some(ShardViewTime { shard: shard_view.shard, time: shard_view.time, stamp: shard_view.unix_millis? })
         };
-        let times = Vec::from_iter(cut.shard_views.values().filter_map(time_of));
+        let times = Vec::from_iter(snapshot.shard_views.values().filter_map(time_of));
         if times.is_empty() {
-            return ConsistentSnapshotReply::Revisions(cx.id, cx.incarnation, pieces.collect());
+            return ConsistentSnapshotReply::Revisions(cx.id, cx.incarnation, revisions.collect());
         }
-        ConsistentSnapshotReply::StampedRevisions(cx.id, cx.incarnation, pieces.collect(), times)
+        ConsistentSnapshotReply::StampedRevisions(cx.id, cx.incarnation, revisions.collect(), times)
     }
 
-    /// Builds the response to [`ConsistentSnapshotStep::ChangedKeys`]. The replica has advanced since the snapshot, and
-    /// may have lost keys or history. Such ranges are reported as changed.
+    /// Builds the response to [`ConsistentSnapshotStep::ChangedKeys`]. Since the snapshot was taken, the replica may
+    /// have split off keys or evicted changes from its history. Ranges that it can no longer vouch for are reported as
+    /// changed.
     pub fn changed_keys(
         &self,
         id: ConsistentSnapshotId,
@@ -237,13 +237,13 @@ impl ConsistentSnapshots {
 
         replicas: &Replicas,
     ) -> ConsistentSnapshotReply {
-        let piece = self.held.get(&id).and_then(|cut| cut.shard_view(&range.start));
-        let Some(piece) = piece.filter(|piece| piece.range.covers(range)) else {
+        let shard_view = self.pinned.get(&id).and_then(|snapshot| snapshot.shard_view(&range.start));
+        let Some(shard_view) = shard_view.filter(|shard_view| shard_view.range.covers(range)) else {
             return ConsistentSnapshotReply::NotFound;
         };
-        let replica = replicas.get(piece.shard);
+        let replica = replicas.get(shard_view.shard);
         let history = replica.and_then(|replica| replica.histories.for_backup.as_ref());
-        let machine = replica.and_then(Replica::machine).filter(|machine| machine.revision() >= piece.revision);
+        let machine = replica.and_then(Replica::machine).filter(|machine| machine.revision() >= shard_view.revision);
         let own = machine.and_then(|machine| machine.shard().range.intersection(range));
         let Some((own, history)) = own.zip(history) else {
             return ConsistentSnapshotReply::ChangedKeys(ChangedKeys {
@@ -251,7 +251,7 @@ impl ConsistentSnapshots {
                 ..ChangedKeys::default()
             });
         };
-        let mut changed = history.changed_keys(&own, after, piece.revision);
+        let mut changed = history.changed_keys(&own, after, shard_view.revision);
         changed.ranges.extend(range.subtract(vec![own]));
         ConsistentSnapshotReply::ChangedKeys(changed)
     }
@@ -265,11 +265,11 @@ impl ConsistentSnapshots {
         purpose: SnapshotPurpose,
         cx: &Context,
     ) -> ConsistentSnapshotReply {
-        if self.held.contains_key(&id) {
+        if self.pinned.contains_key(&id) {
             return self.served_ranges(id);
         }
-        let Some(original) = self.held.get(&shared) else { return ConsistentSnapshotReply::NotFound };
-        if let Some(refusal) = self.require_slot(purpose, cx) {
+        let Some(original) = self.pinned.get(&shared) else { return ConsistentSnapshotReply::NotFound };
+        if let Some(refusal) = self.check_view_limit(purpose, cx) {
             return refusal;
         }
         probe!(ConsistentSnapshots, "a cut is a copy of one that scans share");
@@ -283,15 +283,15 @@ impl ConsistentSnapshots {
             ticket: None,
             last_request_at: cx.now,
         };
-        self.hold(id, copy, cx);
+        self.insert_pinned(id, copy, cx);
         self.served_ranges(id)
     }
 
-    fn hold(&mut self, id: ConsistentSnapshotId, cut: PinnedSnapshot, cx: &Context) {
-        let before = self.held.insert(id, cut);
-        assert!(before.is_none(), "cut {id} has two views");
+    fn insert_pinned(&mut self, id: ConsistentSnapshotId, snapshot: PinnedSnapshot, cx: &Context) {
+        let before = self.pinned.insert(id, snapshot);
+        assert!(before.is_none(), "consistent snapshot {id} already has a view");
         // The limit is one higher than configured, because the snapshots that scans share have a reserved slot.
-        invariant!(self.held.len() <= cx.config.snapshots_max.max(2) + 1, "{} cuts pin a view", self.held.len());
+        invariant!(self.pinned.len() <= cx.config.snapshots_max.max(2) + 1, "too many consistent snapshots: {}", self.pinned.len());
     }
 
     /// Pauses writes for a consistent snapshot that [`Self::admit`] has accepted.
@@ -303,12 +303,12 @@ impl ConsistentSnapshots {
         length: Duration,
         now: Instant,
     ) {
-        assert!(!self.is_paused(), "cut {snapshot_id} pauses during another pause");
-        invariant!(now >= self.cooldown_until, "cut {snapshot_id} pauses writes before their rest is over");
+        assert!(!self.is_paused(), "consistent snapshot {snapshot_id}: writes are already paused");
+        invariant!(now >= self.cooldown_until, "consistent snapshot {snapshot_id} paused writes during the cooldown");
         invariant!(
             purpose == SnapshotPurpose::Shared
                 || self.admin_reservation.is_none_or(|(own, until)| own == snapshot_id || until <= now),
-            "cut {snapshot_id} takes the pause of an administrator"
+            "consistent snapshot {snapshot_id} took a write pause reserved for an administrator"
         );
         let since = now;
         let until = now + length;
@@ -326,10 +326,10 @@ impl ConsistentSnapshots {
         });
     }
 
-    /// Handles the timer that fires halfway through the write pause for the consistent snapshot `cut`, and again at its
+    /// Handles the timer that fires halfway through the write pause for the consistent snapshot `id`, and again at its
     /// end. Returns whether the pause must end.
-    pub fn on_pause_timer(&mut self, cut: ConsistentSnapshotId, is_over: bool) -> bool {
-        let Some(pause) = self.pause.as_mut().filter(|pause| pause.snapshot_id == cut) else { return false };
+    pub fn on_pause_timer(&mut self, id: ConsistentSnapshotId, is_over: bool) -> bool {
+        let Some(pause) = self.pause.as_mut().filter(|pause| pause.snapshot_id == id) else { return false };
         probe!(ConsistentSnapshots, is_over, "a store resumes its writes by itself");
         pause.must_pin_now = true;
         is_over
@@ -341,15 +341,15 @@ impl ConsistentSnapshots {
         self.pause.as_ref().filter(|pause| pause.until <= now).map(|pause| pause.snapshot_id)
     }
 
-    /// Ends the write pause for the consistent snapshot `cut`, and returns the deferred writes.
+    /// Ends the write pause for the consistent snapshot `id`, and returns the deferred writes.
     #[must_use]
     pub fn end_pause(
         &mut self,
-        cut: ConsistentSnapshotId,
+        id: ConsistentSnapshotId,
         now: Instant,
         out: &mut StoreReady,
     ) -> Vec<PendingDataRequest> {
-        let Some(WritePause { ticket, since, writes, .. }) = self.pause.take_if(|pause| pause.snapshot_id == cut)
+        let Some(WritePause { ticket, since, writes, .. }) = self.pause.take_if(|pause| pause.snapshot_id == id)
         else {
             return Vec::new();
         };
@@ -367,15 +367,15 @@ impl ConsistentSnapshots {
 
     /// Releases the view of a consistent snapshot, and fails its pending `Resume`, if any.
     pub fn release(&mut self, id: ConsistentSnapshotId, out: &mut StoreReady) {
-        if let Some(ticket) = self.held.remove(&id).and_then(|cut| cut.ticket) {
+        if let Some(ticket) = self.pinned.remove(&id).and_then(|snapshot| snapshot.ticket) {
             out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::NotFound });
         }
     }
 
     /// Removes and returns the shards that may join the consistent snapshot. Only its first `Resume` gets them.
     pub fn take_candidates(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
-        self.admin_reservation.take_if(|(cut, _)| *cut == id);
-        self.held.get_mut(&id)?.candidates.take()
+        self.admin_reservation.take_if(|(reserved_for, _)| *reserved_for == id);
+        self.pinned.get_mut(&id)?.candidates.take()
     }
 
     /// Makes a `Resume` request wait for the leadership confirmations in `confirming`. Returns the response immediately
@@ -386,28 +386,28 @@ impl ConsistentSnapshots {
         id: ConsistentSnapshotId,
         confirming: BTreeMap<u64, SnapshotShardView>,
     ) -> Option<ConsistentSnapshotReply> {
-        let cut = self.held.get_mut(&id).expect("its candidates were taken just now");
-        assert!(cut.candidates.is_none() && cut.shard_views.is_empty(), "cut {id} has pieces before it is resumed");
-        cut.confirming = confirming;
+        let snapshot = self.pinned.get_mut(&id).expect("consistent snapshot exists");
+        assert!(snapshot.candidates.is_none() && snapshot.shard_views.is_empty(), "consistent snapshot {id} has shards before its Resume step");
+        snapshot.confirming = confirming;
         planted!(CutUnconfirmed, {
-            let unconfirmed = std::mem::take(&mut cut.confirming).into_values();
-            cut.shard_views.extend(unconfirmed.map(|piece| (piece.range.start.clone(), piece)));
+            let unconfirmed = std::mem::take(&mut snapshot.confirming).into_values();
+            snapshot.shard_views.extend(unconfirmed.map(|shard_view| (shard_view.range.start.clone(), shard_view)));
         });
-        if cut.confirming.is_empty() {
-            return Some(cut.ranges());
+        if snapshot.confirming.is_empty() {
+            return Some(snapshot.ranges());
         }
-        cut.ticket = Some(ticket);
+        snapshot.ticket = Some(ticket);
         None
     }
 
     /// Handles the result of a read that confirms leadership for a consistent snapshot. Returns the response to
     /// `Resume` after the last confirmation.
     pub fn confirm_shard_view(&mut self, token: u64, is_confirmed: bool) -> Option<Send> {
-        let cut = self.held.values_mut().find(|cut| cut.confirming.contains_key(&token))?;
-        let piece = cut.confirming.remove(&token).filter(|_| is_confirmed);
-        cut.shard_views.extend(piece.map(|piece| (piece.range.start.clone(), piece)));
-        let ticket = cut.ticket.take_if(|_| cut.confirming.is_empty())?;
-        Some(Send::ConsistentSnapshot { ticket, reply: cut.ranges() })
+        let snapshot = self.pinned.values_mut().find(|snapshot| snapshot.confirming.contains_key(&token))?;
+        let shard_view = snapshot.confirming.remove(&token).filter(|_| is_confirmed);
+        snapshot.shard_views.extend(shard_view.map(|shard_view| (shard_view.range.start.clone(), shard_view)));
+        let ticket = snapshot.ticket.take_if(|_| snapshot.confirming.is_empty())?;
+        Some(Send::ConsistentSnapshot { ticket, reply: snapshot.ranges() })
     }
 
     /// Returns whether the view for the current write pause should be pinned now: all leaders have applied their logs,
@@ -419,8 +419,8 @@ impl ConsistentSnapshots {
     }
 
     /// Pins `view` for the current write pause. The view must contain everything that the raft groups have applied.
-    /// `time_of` returns the time of a shard that this store leads, or `None` if the shard may show a key that was
-    /// overdue when the pause began.
+    /// `time_of` returns the TTL clock of a shard that this store leads, or `None` to exclude the shard because it may
+    /// still show a key that had expired when the pause began.
     pub(in crate::store) fn pin_view(
         &mut self,
         view: &View,
@@ -429,7 +429,7 @@ impl ConsistentSnapshots {
         replicas: &Replicas,
         cx: &mut Context,
     ) {
-        let pause = self.pause.as_mut().expect("its view is due");
+        let pause = self.pause.as_mut().expect("write pause is waiting for its view");
         let candidates = replicas.iter().filter_map(|replica| {
             let group = replica.active()?;
             let log_position = group.fully_applied_position()?;
@@ -438,9 +438,10 @@ impl ConsistentSnapshots {
             let range = &machine.shard().range;
             let mut known = replica.locked_keys(range).cloned();
             let locked = known.by_ref().take(LOCKS_MAX.get()).collect();
-            // A new leader discovers earlier leaders' locks during its TTL scan, so the unscanned keys may have more.
-            let not_walked = ttls.first_unscanned_key(replica).map(|key| key.max(&range.start));
-            let more_locks_from = known.next().into_iter().chain(not_walked.map(Bytes::copy_from_slice)).min();
+            // A new leader finds the locks taken under earlier leaders by scanning its rows, so keys that the scan has
+            // not reached may have further locks.
+            let first_unscanned = ttls.first_unscanned_key(replica).map(|key| key.max(&range.start));
+            let more_locks_from = known.next().into_iter().chain(first_unscanned.map(Bytes::copy_from_slice)).min();
             let more_locks_from = more_locks_from.filter(|key| range.contains(key));
             Some(SnapshotShardView {
                 shard: replica.shard,
@@ -453,7 +454,7 @@ impl ConsistentSnapshots {
                 more_locks_from,
             })
         });
-        let cut = PinnedSnapshot {
+        let snapshot = PinnedSnapshot {
             view: PinnedView::new(view),
             purpose: pause.purpose,
             since: cx.now,
@@ -463,22 +464,22 @@ impl ConsistentSnapshots {
             ticket: None,
             last_request_at: cx.now,
         };
-        let ticket = pause.ticket.take().expect("its view is due");
+        let ticket = pause.ticket.take().expect("write pause is waiting for its view");
         let id = pause.snapshot_id;
-        self.hold(id, cut, cx);
+        self.insert_pinned(id, snapshot, cx);
         cx.out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::Paused });
     }
 
-    /// Queues a request for rows until the next turn. Returns a rejection if the queue is full.
+    /// Queues a request for rows until the next ready cycle. Returns a rejection if the queue is full.
     pub fn queue_page_request(
         &mut self,
         ticket: Ticket,
         id: ConsistentSnapshotId,
         step: ConsistentSnapshotStep,
-        asked_max: usize,
+        queue_max: usize,
     ) -> Option<ConsistentSnapshotReply> {
-        if self.page_requests.len() >= asked_max {
-            return Some(ConsistentSnapshotReply::RetryLater("too many pages wait".into()));
+        if self.page_requests.len() >= queue_max {
+            return Some(ConsistentSnapshotReply::RetryLater("too many page requests are queued".into()));
         }
         self.page_requests.push_back(QueuedPageRequest { ticket, id, step });
         None
@@ -486,20 +487,20 @@ impl ConsistentSnapshots {
 
     /// Dequeues the oldest request for rows, with the view of its consistent snapshot unless that has been released.
     pub fn next_page_request(&mut self) -> Option<(QueuedPageRequest, Option<View>)> {
-        let asked = self.page_requests.pop_front()?;
-        let view = self.held.get(&asked.id).map(|cut| cut.view.get().clone());
-        Some((asked, view))
+        let request = self.page_requests.pop_front()?;
+        let view = self.pinned.get(&request.id).map(|snapshot| snapshot.view.get().clone());
+        Some((request, view))
     }
 
     /// Creates the read job for a request from [`Self::next_page_request`]. If the snapshot no longer serves the key,
     /// rejects the request and returns `None`.
     pub fn begin_page(
         &self,
-        asked: QueuedPageRequest,
+        request: QueuedPageRequest,
         view: Option<View>,
         out: &mut StoreReady,
     ) -> Option<SnapshotPageJob> {
-        let QueuedPageRequest { ticket, id, step } = asked;
+        let QueuedPageRequest { ticket, id, step } = request;
         let key = match &step {
             ConsistentSnapshotStep::Effects(owner) => &owner.primary[..],
             ConsistentSnapshotStep::Page { range, .. }
@@ -507,37 +508,37 @@ impl ConsistentSnapshots {
             | ConsistentSnapshotStep::KeysPage { range, .. }
             | ConsistentSnapshotStep::LockedKeys(range) => &range.start,
             ConsistentSnapshotStep::Rows { keys, .. } => &keys[0],
-            _ => unreachable!("only these wait for a turn"),
+            _ => unreachable!("only steps that read rows are queued"),
         };
-        let Some((piece, view)) = self.held.get(&id).and_then(|cut| cut.shard_view(key)).zip(view) else {
+        let Some((shard_view, view)) = self.pinned.get(&id).and_then(|snapshot| snapshot.shard_view(key)).zip(view) else {
             out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::NotFound });
             return None;
         };
-        Some(SnapshotPageJob { ticket, snapshot_id: id, shard: piece.shard, time: piece.time, step, view })
+        Some(SnapshotPageJob { ticket, snapshot_id: id, shard: shard_view.shard, time: shard_view.time, step, view })
     }
 
     /// Builds the response from a finished page read. A corrupt row releases the consistent snapshot.
     pub fn finish_page(
         &mut self,
         read: SnapshotPageResult,
-        known: &CorruptionTracker,
+        corrupt_values: &CorruptionTracker,
         out: &mut StoreReady,
     ) -> Result<PageResponse, EngineError> {
         let SnapshotPageResult { ticket, snapshot_id, shard, reply, bytes } = read;
-        let piece =
-            self.held.get(&snapshot_id).and_then(|cut| cut.shard_views.values().find(|piece| piece.shard == shard));
-        let is_trusted = piece.is_some();
-        let stamp = piece.and_then(|piece| piece.unix_millis);
+        let shard_view =
+            self.pinned.get(&snapshot_id).and_then(|snapshot| snapshot.shard_views.values().find(|shard_view| shard_view.shard == shard));
+        let is_trusted = shard_view.is_some();
+        let stamp = shard_view.and_then(|shard_view| shard_view.unix_millis);
         let mut corruption = None;
         let reply = match reply {
             // The snapshot was released during the read, or the replica was quarantined.
             Ok(Ok(_) | Err(EngineError::CorruptRow(_))) | Err(_) if !is_trusted => ConsistentSnapshotReply::NotFound,
-            Ok(Err(EngineError::CorruptRow(why))) | Err(why) => {
+            Ok(Err(EngineError::CorruptRow(reason))) | Err(reason) => {
                 self.release(snapshot_id, out);
-                corruption = Some((shard, why));
+                corruption = Some((shard, reason));
                 ConsistentSnapshotReply::NotFound
             }
-            Ok(Err(EngineError::CorruptValue(key))) => match known.refusal(&key) {
+            Ok(Err(EngineError::CorruptValue(key))) => match corrupt_values.refusal(&key) {
                 refusal if refusal.cause == RefusalCause::Lost => ConsistentSnapshotReply::Lost(refusal.to_string()),
                 refusal => ConsistentSnapshotReply::RetryLater(refusal.to_string()),
             },
@@ -551,22 +552,22 @@ impl ConsistentSnapshots {
 
     /// Releases the views of all consistent snapshots.
     pub fn release_all(&mut self, out: &mut StoreReady) {
-        self.held.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.release(id, out));
+        self.pinned.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.release(id, out));
     }
 
     /// Releases views that are idle, and views that are too old if the disk is full.
     pub fn tick(&mut self, now: Instant, is_disk_full: bool, out: &mut StoreReady) {
-        let over = self.held.iter_mut().filter_map(|(id, cut)| {
-            cut.view.tick();
-            let patience = if cut.candidates.is_some() { RESUME_TIMEOUT } else { IDLE_TIMEOUT };
+        let expired = self.pinned.iter_mut().filter_map(|(id, snapshot)| {
+            snapshot.view.tick();
+            let timeout = if snapshot.candidates.is_some() { RESUME_TIMEOUT } else { IDLE_TIMEOUT };
             // A pinned view prevents the reuse of disk space, but a large backup takes long. Enforce the age limit only
             // on a full disk.
-            (cut.view.is_expired() && is_disk_full || now.since(cut.last_request_at) > patience).then_some(*id)
+            (snapshot.view.is_expired() && is_disk_full || now.since(snapshot.last_request_at) > timeout).then_some(*id)
         });
-        over.collect::<Vec<_>>().into_iter().for_each(|id| self.release(id, out));
+        expired.collect::<Vec<_>>().into_iter().for_each(|id| self.release(id, out));
     }
 
-    /// Returns whether the next turn can read a requested page, or must pin the view for a write pause.
+    /// Returns whether the next ready cycle can read a requested page, or must pin the view for a write pause.
     #[inline]
     pub fn has_work(&self, replicas: &Replicas, readers: &Readers) -> bool {
         !self.page_requests.is_empty() && readers.has_room_for_page() || self.is_view_due(replicas)
@@ -574,8 +575,8 @@ impl ConsistentSnapshots {
 
     /// Fails the pending leadership confirmations of `shard`, whose raft group is gone.
     pub fn fail_confirmations(&mut self, shard: ShardId, out: &mut StoreReady) {
-        let confirming = self.held.values().flat_map(|cut| &cut.confirming);
-        let tokens: Vec<u64> = confirming.filter(|(_, piece)| piece.shard == shard).map(|(token, _)| *token).collect();
+        let confirming = self.pinned.values().flat_map(|snapshot| &snapshot.confirming);
+        let tokens: Vec<u64> = confirming.filter(|(_, shard_view)| shard_view.shard == shard).map(|(token, _)| *token).collect();
         for token in tokens {
             let response = self.confirm_shard_view(token, false);
             out.send_before_commit.extend(response);
@@ -584,15 +585,15 @@ impl ConsistentSnapshots {
 
     /// Stops serving `shard` from all pinned views.
     pub fn remove_shard(&mut self, shard: ShardId) {
-        self.held.values_mut().for_each(|cut| cut.shard_views.retain(|_, piece| piece.shard != shard));
+        self.pinned.values_mut().for_each(|snapshot| snapshot.shard_views.retain(|_, shard_view| shard_view.shard != shard));
     }
 
     /// Asserts that a `Resume` request is pending exactly as long as leadership confirmations are.
     pub fn check_invariants(&self) {
-        for (id, cut) in &self.held {
+        for (id, snapshot) in &self.pinned {
             invariant!(
-                cut.ticket.is_none() == cut.confirming.is_empty(),
-                "cut {id} is not answered with its last confirmation"
+                snapshot.ticket.is_none() == snapshot.confirming.is_empty(),
+                "consistent snapshot {id}: Resume must be pending exactly while confirmations are"
             );
         }
     }
@@ -619,14 +620,14 @@ mod tests {
             writes: vec![],
             orders: BTreeMap::new(),
         };
-        let mut cuts = ConsistentSnapshots { pause: Some(pause), ..ConsistentSnapshots::default() };
+        let mut snapshots = ConsistentSnapshots { pause: Some(pause), ..ConsistentSnapshots::default() };
         let mut out = StoreReady::default();
 
-        assert!(!cuts.on_pause_timer(other, true) && !cuts.on_pause_timer(snapshot_id, false));
-        assert!(cuts.end_pause(other, at(5), &mut out).is_empty() && cuts.is_paused());
-        assert_eq!([cuts.overdue_pause(at(9)), cuts.overdue_pause(at(10))], [None, Some(snapshot_id)]);
-        assert!(cuts.end_pause(snapshot_id, at(10), &mut out).is_empty() && !cuts.is_paused());
-        assert_eq!(cuts.cooldown_until, at(100));
+        assert!(!snapshots.on_pause_timer(other, true) && !snapshots.on_pause_timer(snapshot_id, false));
+        assert!(snapshots.end_pause(other, at(5), &mut out).is_empty() && snapshots.is_paused());
+        assert_eq!([snapshots.overdue_pause(at(9)), snapshots.overdue_pause(at(10))], [None, Some(snapshot_id)]);
+        assert!(snapshots.end_pause(snapshot_id, at(10), &mut out).is_empty() && !snapshots.is_paused());
+        assert_eq!(snapshots.cooldown_until, at(100));
         assert_matches!(
             out.send_before_commit[..],
             [Send::ConsistentSnapshot { ticket: Ticket(7), reply: ConsistentSnapshotReply::RetryLater(_) }]

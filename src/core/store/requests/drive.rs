@@ -21,13 +21,13 @@ impl Store {
         self.begin_or_refuse(request, epoch_version);
     }
 
-    /// Reports overdue locks, and restarts the requests that waited for released keys.
+    /// Reports locks that have been held for too long, and restarts the requests that waited for released keys.
     pub(in crate::store) fn work_on_locks(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut broken = Vec::new();
+        let mut failed = Vec::new();
         // Blocking is acceptable: these rows were written or read a moment ago, so they are likely cached.
         let reports = BlockingMode::Blocking
-            .run(|| self.jobs.locks.take_overdue(&mut self.replicas, view, self.cx.now, &mut broken))?;
-        self.quarantine_all(broken);
+            .run(|| self.jobs.locks.take_overdue(&mut self.replicas, view, self.cx.now, &mut failed))?;
+        self.quarantine_all(failed);
         self.cx.out.send_before_commit.extend(reports);
         while let Some((shard, key, reads)) = self.jobs.locks.next_ready_queue(&mut self.replicas, &mut self.cx) {
             for read in reads {
@@ -48,7 +48,7 @@ impl Store {
         Ok(())
     }
 
-    /// Returns whether this turn's responses leave room in the memory budget for another one.
+    /// Returns whether this ready cycle's responses leave room in the memory budget for another one.
     #[inline]
     pub(in crate::store) fn has_response_budget(&self) -> bool {
         self.turn.response_bytes < self.cx.config.response_bytes_max
@@ -60,8 +60,8 @@ impl Store {
     }
 
     pub(in crate::store) fn send_page(&mut self, page: PageResponse) {
-        if let Some((shard, why)) = page.corruption {
-            self.quarantine(shard, why);
+        if let Some((shard, reason)) = page.corruption {
+            self.quarantine(shard, reason);
         }
         self.turn.response_bytes += page.bytes;
         self.cx.out.send_before_commit.push(page.reply);
@@ -129,19 +129,20 @@ impl Store {
     ) -> Option<ConsistentSnapshotReply> {
         let refusal = self.jobs.consistent_snapshots.admit(id, purpose, &self.cx);
         if refusal.is_none() {
-            // Remove overdue keys first, since nothing is proposed during the pause.
+            // Propose the removal of expired keys first, since nothing is proposed during the pause.
             self.expire_before_snapshot();
             self.jobs.consistent_snapshots.begin_pause(ticket, id, purpose, length, self.cx.now);
         }
         refusal
     }
 
-    pub(in crate::store) fn end_pause(&mut self, cut: ConsistentSnapshotId) {
-        let orders = self.jobs.consistent_snapshots.take_orders(cut);
-        for write in self.jobs.consistent_snapshots.end_pause(cut, self.cx.now, &mut self.cx.out) {
+    pub(in crate::store) fn end_pause(&mut self, id: ConsistentSnapshotId) {
+        let orders = self.jobs.consistent_snapshots.take_orders(id);
+        for write in self.jobs.consistent_snapshots.end_pause(id, self.cx.now, &mut self.cx.out) {
             self.restart_request(write);
         }
-        // Run Prophet's orders after the writes: a leader that is transferring leadership would reject them.
+        // Run Prophet's orders after the writes: an order may start a leadership transfer, during which the leader
+        // would reject the writes.
         for order in orders.into_values() {
             self.execute_order(order);
         }
@@ -154,27 +155,29 @@ impl Store {
             return Some(ConsistentSnapshotReply::NotFound);
         };
         let mut confirming = BTreeMap::new();
-        for piece in candidates {
-            let shard = piece.shard();
+        for candidate in candidates {
+            let shard = candidate.shard();
             let token = self.cx.tokens.issue();
-            let is_same = piece.has_same_log(&self.replicas);
+            let is_same = candidate.has_same_log(&self.replicas);
             probe!(ConsistentSnapshots, !is_same, "the log of a shard changes during the pause of a cut");
             planted!(CutChangedLog, let is_same = true);
             if !is_same {
                 continue;
             }
             planted!(CutUnconfirmed, {
-                confirming.insert(token, piece);
+                confirming.insert(token, candidate);
                 continue;
             });
-            let asked = self.with_group(shard, |group| {
+            let accepted = self.with_group(shard, |group| {
                 group.allow_direct_reads();
                 group.read(token, false)
             });
             self.cx.dirty_shards.insert(shard);
-            confirming.extend((asked == Some(Ok(()))).then_some((token, piece)));
+            if accepted == Some(Ok(())) {
+                confirming.insert(token, candidate);
+            }
         }
-        // Resume writes only after the comparison above, because they change the logs.
+        // Resume writes only after checking that each shard's log is unchanged, because the writes append to the logs.
         self.end_pause(id);
         self.jobs.consistent_snapshots.await_confirmations(ticket, id, confirming)
     }
@@ -183,21 +186,21 @@ impl Store {
     /// that the raft groups have applied.
     pub(in crate::store) fn work_on_consistent_snapshots(&mut self, view: &View) -> Result<(), EngineError> {
         if self.jobs.consistent_snapshots.is_view_due(&self.replicas) {
-            // Ignore overdue keys on a full disk: they cannot be removed, and a backup must still be possible.
+            // Ignore expired keys on a full disk: they cannot be removed, and a backup must still be possible.
             let is_disk_full = self.has_no_space_for_entries();
             let ttls = &self.jobs.ttls;
             let now = self.cx.now;
             let time_of = |replica: &Replica, arrived| {
-                let is_fit = is_disk_full || !ttls.may_show_overdue(replica, arrived);
-                is_fit.then(|| replica.ttl.time_at(now))
+                let can_join = is_disk_full || !ttls.may_show_overdue(replica, arrived);
+                can_join.then(|| replica.ttl.time_at(now))
             };
             self.jobs.consistent_snapshots.pin_view(view, time_of, ttls, &self.replicas, &mut self.cx);
         }
         while self.may_read_page()
-            && let Some((asked, pinned)) = self.jobs.consistent_snapshots.next_page_request()
+            && let Some((request, pinned)) = self.jobs.consistent_snapshots.next_page_request()
         {
             planted!(CutFromNewest, let pinned = Some(view.clone()));
-            if let Some(page) = self.jobs.consistent_snapshots.begin_page(asked, pinned, &mut self.cx.out) {
+            if let Some(page) = self.jobs.consistent_snapshots.begin_page(request, pinned, &mut self.cx.out) {
                 self.read_page(page.shard(), || ReadOutput::ConsistentSnapshotPage(page.read()))?;
             }
         }

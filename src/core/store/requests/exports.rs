@@ -41,7 +41,7 @@ struct ExportPageRequest {
 struct Export {
     shard: ShardId,
     view: PinnedView,
-    /// The shard time in the pinned view, if the pages include TTLs.
+    /// The time on the shard's TTL clock when the view was pinned, if the pages include TTLs.
     time: Option<u64>,
     /// An upper bound for the Unix time in milliseconds at `time`. See [`crate::wire::Exported::stamp`].
     unix_millis: Option<u64>,
@@ -66,16 +66,16 @@ impl Exports {
         HeldView { store, incarnation, number: self.started_count + 1 }
     }
 
-    /// Returns whether this store has pinned the view `held`. View numbers are only meaningful within one incarnation
-    /// of one store.
+    /// Returns whether this store has pinned the view `held`. View numbers are only unique within one store, and only
+    /// until it restarts.
     pub fn has_view(&self, held: HeldView, cx: &Context) -> bool {
         (held.store, held.incarnation) == (cx.id, cx.incarnation) && self.in_progress.contains_key(&held.number)
     }
 
     /// Finishes the first page of an export: adds its Unix timestamp, and pins `view` if more pages follow. Any other
-    /// `reply` is returned unchanged. `time` is the shard time.
+    /// `reply` is returned unchanged. `time` is the current time on the shard's TTL clock.
     #[inline]
-    pub fn hold_view(
+    pub fn finish_first_page(
         &mut self,
         mut reply: DataReply,
         shard: ShardId,
@@ -92,16 +92,16 @@ impl Exports {
             return reply;
         }
         if self.len() >= config.snapshots_max.div_ceil(2) {
-            return DataReply::Refused(Refusal::overloaded("too many exports are under way in this store".into()));
+            return DataReply::Refused(Refusal::overloaded("too many exports are in progress on this store".into()));
         }
         self.started_count += 1;
         let export = Export { shard, view: PinnedView::new(view), time, unix_millis, pending_request: None };
         let before = self.in_progress.insert(self.started_count, export);
-        assert!(before.is_none(), "two exports have one number");
+        assert!(before.is_none(), "duplicate export number");
         reply
     }
 
-    /// Queues a request for a later page of an export. The next turn reads it.
+    /// Queues a request for a later page of an export. The next ready cycle reads it.
     pub fn queue_page_request(
         &mut self,
         ticket: Ticket,
@@ -119,7 +119,7 @@ impl Exports {
         // If a request is already pending, the router has timed out and retried. Reject the earlier one.
         let earlier = export.pending_request.replace(ExportPageRequest { ticket, from, bytes_max });
         if let Some(ExportPageRequest { ticket, .. }) = earlier {
-            cx.out.reply(ticket, DataReply::Refused(Refusal::unavailable("this page was asked for again".into())));
+            cx.out.reply(ticket, DataReply::Refused(Refusal::unavailable("superseded by a newer request for the same page".into())));
         }
         Ok(())
     }
@@ -132,8 +132,8 @@ impl Exports {
 
     /// Creates the read job for the export that [`Self::next_page_request`] returned.
     pub fn begin_page(&mut self, number: u64, view: View, replicas: &Replicas, cx: &Context) -> ExportPageJob {
-        let export = self.in_progress.get_mut(&number).expect("listed just now");
-        let ExportPageRequest { ticket, from, bytes_max } = export.pending_request.take().expect("listed just now");
+        let export = self.in_progress.get_mut(&number).expect("export has a pending page request");
+        let ExportPageRequest { ticket, from, bytes_max } = export.pending_request.take().expect("export has a pending page request");
         probe!(Backups, "a later page of an export is read from its held view");
         probe!(
             Backups,
@@ -153,7 +153,7 @@ impl Exports {
     pub fn finish_page(
         &mut self,
         read: ExportPageResult,
-        known: &CorruptionTracker,
+        corrupt_values: &CorruptionTracker,
     ) -> Result<PageResponse, EngineError> {
         let ExportPageResult { ticket, held, reply } = read;
         let refused = |refusal| PageResponse {
@@ -162,20 +162,20 @@ impl Exports {
             corruption: None,
         };
         let Some(export) = self.in_progress.get_mut(&held.number) else {
-            return Ok(refused(Refusal::unavailable("this export has ended while its page was read".into())));
+            return Ok(refused(Refusal::unavailable("the export ended while the page was being read".into())));
         };
         export.view.mark_used();
         let mut corruption = None;
         let mut reply = match reply {
-            Err(why) => DataReply::Refused(Refusal::new(RefusalCause::Panicked, why)),
-            Ok(Err(EngineError::CorruptRow(why))) => {
-                corruption = Some((export.shard, why));
+            Err(reason) => DataReply::Refused(Refusal::new(RefusalCause::Panicked, reason)),
+            Ok(Err(EngineError::CorruptRow(reason))) => {
+                corruption = Some((export.shard, reason));
                 DataReply::Refused(Refusal::unavailable("a row is damaged".into()))
             }
             // Keep the export, since the router will retry the page.
-            Ok(Err(EngineError::CorruptValue(key))) => return Ok(refused(known.refusal(&key))),
+            Ok(Err(EngineError::CorruptValue(key))) => return Ok(refused(corrupt_values.refusal(&key))),
             Ok(read) => read?.unwrap_or_else(|NotOwned| {
-                DataReply::Refused(Refusal::invalid("the shard of this export does not have that key".into()))
+                DataReply::Refused(Refusal::invalid("the key is outside the exported shard".into()))
             }),
         };
         if let DataReply::Done(OpResult::Exported(page)) = &mut reply {
@@ -195,7 +195,7 @@ impl Exports {
         {
             out.reply(
                 ticket,
-                DataReply::Refused(Refusal::unavailable("the disk needs the space of this export".into())),
+                DataReply::Refused(Refusal::unavailable("the export was aborted to free disk space".into())),
             );
         }
     }
@@ -208,7 +208,7 @@ impl Exports {
         });
     }
 
-    /// Returns whether the next turn can read a requested page.
+    /// Returns whether the next ready cycle can read a requested page.
     #[inline]
     pub fn has_work(&self, readers: &Readers) -> bool {
         self.in_progress.values().any(|export| export.pending_request.is_some()) && readers.has_room_for_page()
@@ -224,7 +224,7 @@ impl Exports {
 
     /// Asserts that the number of pinned views is within its limit.
     pub fn check_invariants(&self, config: &StoreConfig) {
-        invariant!(self.len() <= config.snapshots_max.div_ceil(2), "{} exports pin a view", self.len());
+        invariant!(self.len() <= config.snapshots_max.div_ceil(2), "too many exports: {}", self.len());
     }
 }
 

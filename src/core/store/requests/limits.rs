@@ -6,26 +6,27 @@ use crate::{
     wire::{Op, Program, RangeOp, Refusal, TxnOp},
 };
 
-/// A write counts as small if its size is at most the limit for pending bytes divided by this.
+/// A write counts as small, and gets extra headroom under overload, if its size is at most `requests_bytes_max` divided
+/// by this.
 const SMALL_WRITE_DIVISOR: usize = 1024;
-/// Small writes may exceed the limit for pending bytes by that limit divided by this.
+/// Small writes are still accepted until the pending bytes exceed `requests_bytes_max` by `1 / HEADROOM_DIVISOR` of it.
 const HEADROOM_DIVISOR: usize = 8;
 
 /// Rejects `op` as overloaded if the store has too many pending requests or bytes.
 pub fn check_load(op: &Op, waiting: &PendingDataRequests, config: &StoreConfig) -> Result<(), Refusal> {
     let bytes = waiting.bytes();
-    // Never reject the end of a transaction or an `Absorb`. The pending requests may be waiting for exactly this one,
-    // or for a transaction that needs the frozen shard.
-    let is_ending = matches!(op, Op::Txn(op) if op.finishes_txn())
+    // Never reject a request that finishes a transaction or a merge. The pending requests may be waiting for the locks
+    // that it releases, or for a transaction that needs the keys of the shard being merged.
+    let is_exempt = matches!(op, Op::Txn(op) if op.finishes_txn())
         || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. }));
     // Give small writes extra room, so that large ones cannot starve them.
-    let most = config.requests_bytes_max;
-    let most = if op.bytes() <= most / SMALL_WRITE_DIVISOR { most + most / HEADROOM_DIVISOR } else { most };
-    if !op.is_read() && !is_ending && bytes > 0 && bytes + op.bytes() > most {
-        let why = "too many bytes wait in this store (limits.memory-max)";
-        return Err(Refusal::overloaded(why.into()));
+    let limit = config.requests_bytes_max;
+    let limit = if op.bytes() <= limit / SMALL_WRITE_DIVISOR { limit + limit / HEADROOM_DIVISOR } else { limit };
+    if !op.is_read() && !is_exempt && bytes > 0 && bytes + op.bytes() > limit {
+        let reason = "too many bytes of writes are pending in this store (limits.memory-max)";
+        return Err(Refusal::overloaded(reason.into()));
     }
-    if waiting.len() >= config.requests_max && !is_ending {
+    if waiting.len() >= config.requests_max && !is_exempt {
         return Err(Refusal::overloaded("too many requests wait in this store".into()));
     }
     Ok(())
@@ -56,16 +57,16 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
     }
     match op {
         Op::Scan { range, .. } if !range.end.is_empty() && range.end < range.start => {
-            Err(Refusal::invalid("a scan that ends before it begins".into()))
+            Err(Refusal::invalid("the end of the scan is before its start".into()))
         }
         _ => Ok(()),
     }
 }
 
-/// Checks a transaction's keys and values against this node's limits, since nodes may be configured differently. The
-/// end of a transaction is never rejected, because its keys are locked.
+/// Checks a transaction's keys and values against this node's limits, since nodes may be configured differently. A
+/// request that finishes a transaction is never rejected, because it has to release the locks.
 fn check_transaction(op: &TxnOp, config: &StoreConfig) -> Result<(), Refusal> {
-    let primary = if let TxnOp::Lock(take) = op { Some(&take.owner.primary) } else { None };
+    let primary = if let TxnOp::Lock(lock) = op { Some(&lock.owner.primary) } else { None };
     let key_max = config.key_bytes_max;
     let value_max = config.value_bytes_max;
     let mut keys = op.keys().filter(|key| Some(*key) != primary && !op.finishes_txn());

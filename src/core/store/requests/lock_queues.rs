@@ -18,7 +18,7 @@ pub struct KnownLock {
     pub owner: LockOwner,
     /// When this leader learned of the lock.
     pub since: Instant,
-    /// When the lock is next reported as overdue.
+    /// When the lock is next reported to the node as held for too long.
     pub report_at: Instant,
     /// Whether the release of the lock has been proposed.
     pub is_releasing: bool,
@@ -47,9 +47,9 @@ impl LockQueue {
     /// Returns whether a new write can skip the queue: the lock's release is already proposed, and no other request is
     /// waiting.
     pub fn can_bypass(&self) -> bool {
-        let is_opening = self.lock.as_ref().is_some_and(|lock| lock.is_releasing) && !self.has_requests();
-        probe!(Transactions, is_opening, "a write follows the release of its key into the log");
-        is_opening
+        let can_bypass = self.lock.as_ref().is_some_and(|lock| lock.is_releasing) && !self.has_requests();
+        probe!(Transactions, can_bypass, "a write follows the release of its key into the log");
+        can_bypass
     }
 
     pub fn into_requests(self) -> impl Iterator<Item = PendingDataRequest> {
@@ -65,7 +65,7 @@ pub struct Leadership {
     pub epoch_version: u64,
 }
 
-/// The wait queues of one shard.
+/// The queues of requests that wait for locked keys in one shard.
 pub struct ShardLockQueues {
     pub leadership: Leadership,
     pub by_key: BTreeMap<Bytes, LockQueue>,

@@ -54,8 +54,8 @@ impl Replica {
         self.lock_queues().flat_map(|(_, queue)| queue.writes.values().chain(&queue.reads))
     }
 
-    /// Returns the leadership in which wait queues are valid now, or `None` if this replica does not lead or its shard
-    /// is frozen.
+    /// Returns the term and epoch version for which lock wait queues are currently valid, or `None` if this replica
+    /// does not lead or its shard is frozen for a merge.
     fn lock_leadership(&self) -> Option<Leadership> {
         let group = self.group().filter(|group| group.is_leader())?;
         let machine = group.machine().filter(|own| !own.is_frozen())?;
@@ -67,15 +67,15 @@ impl Replica {
         self.machine().is_some_and(|machine| machine.shard().range.contains(key))
     }
 
-    /// Rejects the requests that wait for keys which this replica no longer leads, after an election, a split or a
-    /// freeze.
+    /// Rejects the requests that wait for keys which this replica no longer leads, after an election, a split, or the
+    /// start of a merge.
     pub fn revalidate_queues(&mut self, cx: &mut Context) {
         let Some(before) = self.locks.as_ref().map(|queues| queues.leadership) else { return };
         let current = self.lock_leadership();
         if current == Some(before) {
             return;
         }
-        let mut by_key = self.locks.take().expect("looked at just now").by_key;
+        let mut by_key = self.locks.take().expect("replica has lock queues").by_key;
         let current = current.filter(|current| current.term == before.term);
         let lost = by_key.extract_if(.., |key, _| current.is_none() || !self.owns_key(key));
         refuse_queues(lost, &self.to_refusal(Refused::NotLeader), cx);
@@ -92,12 +92,12 @@ impl Replica {
     /// Returns the keys in `range` that are known to be locked, in ascending order. Primary locks are skipped, since no
     /// transaction reads their value.
     pub fn locked_keys(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
-        let is_read = |key: &Bytes, line: &LockQueue| line.lock.as_ref().is_some_and(|lock| lock.owner.primary != *key);
+        let is_read = |key: &Bytes, queue: &LockQueue| queue.lock.as_ref().is_some_and(|lock| lock.owner.primary != *key);
         let from = (Bound::Included(&range.start[..]), Bound::Unbounded);
-        let lines = self.locks.iter().flat_map(move |lines| lines.by_key.range::<[u8], _>(from));
-        lines
+        let queues = self.locks.iter().flat_map(move |queues| queues.by_key.range::<[u8], _>(from));
+        queues
             .take_while(|(key, _)| range.contains(key))
-            .filter(move |(key, line)| is_read(key, line))
+            .filter(move |(key, queue)| is_read(key, queue))
             .map(|(key, _)| key)
     }
 
@@ -109,46 +109,47 @@ impl Replica {
     fn queue_or_insert(&mut self, key: Bytes, cx: &mut Context) -> Option<&mut LockQueue> {
         self.revalidate_queues(cx);
         let leadership = self.lock_leadership().filter(|_| self.owns_key(&key))?;
-        let lines = self.locks.get_or_insert(ShardLockQueues { leadership, by_key: BTreeMap::new() });
-        Some(lines.by_key.entry(key).or_default())
+        let queues = self.locks.get_or_insert(ShardLockQueues { leadership, by_key: BTreeMap::new() });
+        Some(queues.by_key.entry(key).or_default())
     }
 
     /// Records that `owner` has locked `key`.
     pub fn record_lock(&mut self, key: Bytes, owner: &LockOwner, cx: &mut Context) {
         let now = cx.now;
-        if let Some(line) = self.queue_or_insert(key, cx).filter(|line| !line.is_locked_by(Some(owner.id))) {
-            line.lock = Some(KnownLock {
+        if let Some(queue) = self.queue_or_insert(key, cx).filter(|queue| !queue.is_locked_by(Some(owner.id))) {
+            queue.lock = Some(KnownLock {
                 owner: owner.clone(),
                 since: now,
                 report_at: now + LOCK_REPORT_AGE,
                 is_releasing: false,
             });
             // After a broken connection, a retry may be queued behind its first attempt, whose response is lost, and
-            // would then wait for its own lock. Reject it: the router resends it, and it then bypasses the queue.
-            refuse_requests_of(line, owner.id, cx);
+            // would then wait for its own lock. Reject the retry. The router resends it, and as the lock's owner it
+            // then bypasses the queue.
+            refuse_lock_requests_of(queue, owner.id, cx);
         }
     }
 
-    /// Decides whether a write is proposed, queued behind a lock, or rejected as a conflict. A lock request that may
-    /// wait is truncated before its first key that has a wait queue.
+    /// Decides whether a write is proposed, queued behind a lock, or rejected as a conflict. If a lock request is
+    /// willing to wait and only its later keys are blocked, it is shortened to the keys before the first blocked one.
     pub fn check_locks(&mut self, request: &mut PendingDataRequest, cx: &mut Context) -> LockDecision {
-        let Some(lines) = &self.locks else { return LockDecision::Propose };
-        let is_closed = |key: &Bytes, id| {
-            let is_its_turn = matches!(&request.wait_state, WaitState::DequeuedFrom(own) if own == key);
-            lines.by_key.get(key).is_some_and(|line| !line.is_locked_by(id) && !is_its_turn && !line.can_bypass())
+        let Some(queues) = &self.locks else { return LockDecision::Propose };
+        let is_blocked = |key: &Bytes, id| {
+            let was_dequeued = matches!(&request.wait_state, WaitState::DequeuedFrom(own) if own == key);
+            queues.by_key.get(key).is_some_and(|queue| !queue.is_locked_by(id) && !was_dequeued && !queue.can_bypass())
         };
-        let closed = match &mut request.op {
-            Op::Write(write) => Some(&write.key).filter(|key| is_closed(key, None)).cloned(),
+        let blocked_key = match &mut request.op {
+            Op::Write(write) => Some(&write.key).filter(|key| is_blocked(key, None)).cloned(),
             Op::Txn(op) => match &**op {
                 op @ (TxnOp::Run(..) | TxnOp::RunSteps(_) | TxnOp::Commit(..)) => {
-                    op.keys().find(|key| is_closed(key, None)).cloned()
+                    op.keys().find(|key| is_blocked(key, None)).cloned()
                 }
-                TxnOp::Lock(take) => match take.keys.iter().position(|(key, _)| is_closed(key, Some(take.owner.id))) {
-                    Some(place) if take.waits && place > 0 => {
-                        *op = Arc::new(TxnOp::Lock(LockRequest { keys: take.keys[..place].to_vec(), ..take.clone() }));
+                TxnOp::Lock(lock_request) => match lock_request.keys.iter().position(|(key, _)| is_blocked(key, Some(lock_request.owner.id))) {
+                    Some(position) if lock_request.waits && position > 0 => {
+                        *op = Arc::new(TxnOp::Lock(LockRequest { keys: lock_request.keys[..position].to_vec(), ..lock_request.clone() }));
                         None
                     }
-                    place => place.map(|place| take.keys[place].0.clone()),
+                    position => position.map(|position| lock_request.keys[position].0.clone()),
                 },
                 TxnOp::Settle(id, keys) => {
                     for (key, effect) in keys {
@@ -167,26 +168,27 @@ impl Replica {
             },
             _ => None,
         };
-        closed.map_or(LockDecision::Propose, |key| LockDecision::for_locked_key(&key, request))
+        blocked_key.map_or(LockDecision::Propose, |key| LockDecision::for_locked_key(&key, request))
     }
 
     /// Records that transaction `id` is about to release `key`, and rejects its queued lock requests for that key.
     fn on_release_proposed(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
-        let Some(line) = self.queue_mut(key) else { return };
-        line.lock.iter_mut().for_each(|lock| lock.is_releasing |= lock.owner.id == id);
-        refuse_requests_of(line, id, cx);
+        let Some(queue) = self.queue_mut(key) else { return };
+        queue.lock.iter_mut().for_each(|lock| lock.is_releasing |= lock.owner.id == id);
+        refuse_lock_requests_of(queue, id, cx);
     }
 
-    /// Rejects the queued lock requests from the node that coordinates `id`, if its overdue lock is released without a
-    /// write. That node may be down, and each of its requests would hold the key for just as long. A live coordinator
-    /// resends them, and their deadlines restore their positions in the queue.
+    /// Rejects the queued lock requests from the node that coordinates transaction `id`, if that transaction held `key`
+    /// for too long and is now rolled back. The node may be down, and then each of its queued requests would lock the
+    /// key for just as long. If the node is alive, it resends the requests, which regain their positions because the
+    /// queue is ordered by deadline.
     fn refuse_coordinator_requests(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
         let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.since) >= LOCK_REPORT_AGE;
-        let Some(line) = self.queue_mut(key).filter(|line| line.lock.as_ref().is_some_and(is_overdue)) else {
+        let Some(queue) = self.queue_mut(key).filter(|queue| queue.lock.as_ref().is_some_and(is_overdue)) else {
             return;
         };
-        let is_its = |op: &TxnOp| matches!(op, TxnOp::Lock(take) if take.owner.id.store == id.store);
-        for (_, request) in line.writes.extract_if(.., |_, request| matches!(&request.op, Op::Txn(op) if is_its(op))) {
+        let is_from_coordinator = |op: &TxnOp| matches!(op, TxnOp::Lock(lock_request) if lock_request.owner.id.store == id.store);
+        for (_, request) in queue.writes.extract_if(.., |_, request| matches!(&request.op, Op::Txn(op) if is_from_coordinator(op))) {
             refuse(request, RefusalCause::Locked.into(), cx);
         }
     }
@@ -194,14 +196,14 @@ impl Replica {
     /// Dequeues the write with the earliest deadline, if the key is free. Drops the queue if it has no writes left.
     pub fn next_queued_write(&mut self, key: &Bytes) -> Option<PendingDataRequest> {
         let shard = self.shard;
-        let line = self.queue_mut(key).filter(|line| line.lock.is_none() && line.in_flight.is_none())?;
-        let Some((_, write)) = line.writes.pop_first() else {
+        let queue = self.queue_mut(key).filter(|queue| queue.lock.is_none() && queue.in_flight.is_none())?;
+        let Some((_, write)) = queue.writes.pop_first() else {
             self.locks.as_mut()?.by_key.remove(key);
             return None;
         };
         invariant!(
-            line.writes.values().all(|other| write.deadline <= other.deadline),
-            "{shard}: a write passes one with an earlier deadline"
+            queue.writes.values().all(|other| write.deadline <= other.deadline),
+            "{shard}: dequeued a write ahead of one with an earlier deadline"
         );
         Some(PendingDataRequest { wait_state: WaitState::DequeuedFrom(key.clone()), ..write })
     }
@@ -210,29 +212,30 @@ impl Replica {
     /// key, has a result.
     pub fn block_queue_on(&mut self, key: &[u8], ticket: Ticket) {
         let shard = self.shard;
-        if let Some(line) = self.queue_mut(key) {
-            assert!(line.in_flight.is_none(), "{shard}: two requests have left a line to lock one key");
-            line.in_flight = Some(ticket);
+        if let Some(queue) = self.queue_mut(key) {
+            assert!(queue.in_flight.is_none(), "{shard}: two lock requests for one key are in flight");
+            queue.in_flight = Some(ticket);
         }
     }
 }
 
-/// Schedules the work on the lock queues of all replicas, so that a turn visits only the queues that need it.
+/// Schedules the work on the lock queues of all replicas, so that a ready cycle visits only the queues that need it.
 #[derive(Default)]
 pub struct LockScheduler {
     /// The wait queues whose requests may be able to proceed.
     ready_queues: BTreeSet<(ShardId, Bytes)>,
-    /// The locks to report as overdue, if their rows still have them.
+    /// The keys whose locks have been held for too long. Each is reported to the node if the stored row is still
+    /// locked.
     to_report: BTreeSet<(ShardId, Bytes)>,
 }
 
 impl LockScheduler {
     /// Records that `key` is no longer locked, and wakes its wait queue.
     fn release(&mut self, replica: &mut Replica, key: Bytes) {
-        let Some(lines) = &mut replica.locks else { return };
+        let Some(queues) = &mut replica.locks else { return };
         // Reinsert the queue's own key: the argument may be a slice that keeps a whole log entry in memory.
-        if let Some((key, line)) = lines.by_key.remove_entry(&key[..]).filter(|(_, line)| line.has_requests()) {
-            lines.by_key.insert(key.clone(), LockQueue { lock: None, ..line });
+        if let Some((key, queue)) = queues.by_key.remove_entry(&key[..]).filter(|(_, queue)| queue.has_requests()) {
+            queues.by_key.insert(key.clone(), LockQueue { lock: None, ..queue });
             self.ready_queues.insert((replica.shard, key));
         }
     }
@@ -275,18 +278,18 @@ impl LockScheduler {
         }
         // Reject now if the next tick would be too late: the sender would time out without knowing that the write had
         // no effect.
-        if !request.op.is_idempotent() && request.deadline < refusal_cutoff(cx) {
+        if !request.op.is_idempotent() && request.deadline < deadline_cutoff(cx) {
             return Some(Send::Reply { ticket, reply: DataReply::Refused(RefusalCause::Locked.into()) });
         }
         probe!(Transactions, request.op.is_read(), "a read waits for a held key");
         probe!(Transactions, !request.op.is_read(), "a write waits for a held key");
         cx.waiting.park(&request);
-        let line = replica.queue_mut(&key).expect("made just now");
+        let queue = replica.queue_mut(&key).expect("queue was just created");
         match request.op.is_read() {
-            true => line.reads.push(request),
-            false => drop(line.writes.insert((request.deadline, ticket), request)),
+            true => queue.reads.push(request),
+            false => drop(queue.writes.insert((request.deadline, ticket), request)),
         }
-        if line.lock.is_none() {
+        if queue.lock.is_none() {
             self.ready_queues.insert((replica.shard, key));
         }
         None
@@ -296,8 +299,8 @@ impl LockScheduler {
     #[inline]
     pub fn wake_queue_of(&mut self, replica: &mut Replica, request: &PendingDataRequest) {
         let WaitState::DequeuedFrom(key) = &request.wait_state else { return };
-        if let Some(line) = replica.queue_mut(key).filter(|line| line.in_flight == Some(request.ticket)) {
-            line.in_flight = None;
+        if let Some(queue) = replica.queue_mut(key).filter(|queue| queue.in_flight == Some(request.ticket)) {
+            queue.in_flight = None;
             self.ready_queues.insert((request.shard, key.clone()));
         }
     }
@@ -307,16 +310,16 @@ impl LockScheduler {
         &mut self,
         replica: &mut Replica,
         request: &PendingDataRequest,
-        answer: &TxnReply,
+        response: &TxnReply,
         released: Vec<Bytes>,
         cx: &mut Context,
     ) {
-        if let (Op::Txn(op), TxnReply::Observed(seen)) = (&request.op, answer)
-            && let TxnOp::Lock(take) = &**op
+        if let (Op::Txn(op), TxnReply::Observed(observed)) = (&request.op, response)
+            && let TxnOp::Lock(lock_request) = &**op
         {
-            take.keys.iter().take(seen.len()).for_each(|(key, _)| replica.record_lock(key.clone(), &take.owner, cx));
+            lock_request.keys.iter().take(observed.len()).for_each(|(key, _)| replica.record_lock(key.clone(), &lock_request.owner, cx));
         }
-        if let (Op::Txn(op), TxnReply::Concluded(_, settlements)) = (&request.op, answer)
+        if let (Op::Txn(op), TxnReply::Concluded(_, settlements)) = (&request.op, response)
             && let TxnOp::Commit(owner, ..) = &**op
             && settlements.iter().any(|(_, effect)| effect.is_some())
         {
@@ -325,27 +328,27 @@ impl LockScheduler {
         released.into_iter().for_each(|key| self.release(replica, key));
     }
 
-    /// Rejects queued requests shortly before their deadlines, while their senders are still waiting, and marks overdue
-    /// locks for reporting.
+    /// Rejects queued requests shortly before their deadlines, while their senders are still waiting, and marks
+    /// long-held locks for reporting.
     pub fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context) {
-        let soon = refusal_cutoff(cx);
-        let mut late = Vec::new();
+        let cutoff = deadline_cutoff(cx);
+        let mut expiring = Vec::new();
         for replica in replicas.iter_mut() {
             let shard = replica.shard;
             replica.revalidate_queues(cx);
             replica.locks.take_if(|queues| queues.by_key.is_empty());
             let Some(queues) = &mut replica.locks else { continue };
-            for (key, line) in &mut queues.by_key {
-                assert!(line.writes.len() + line.reads.len() <= cx.waiting.len(), "{shard}: a line is not counted");
-                late.extend(line.writes.extract_if(..(soon, Ticket(0)), |_, _| true).map(|(_, request)| request));
-                late.extend(line.reads.extract_if(.., |request| request.deadline < soon));
-                if let Some(lock) = line.lock.as_mut().filter(|lock| lock.report_at <= cx.now) {
+            for (key, queue) in &mut queues.by_key {
+                assert!(queue.writes.len() + queue.reads.len() <= cx.waiting.len(), "{shard}: lock queue holds more requests than are pending");
+                expiring.extend(queue.writes.extract_if(..(cutoff, Ticket(0)), |_, _| true).map(|(_, request)| request));
+                expiring.extend(queue.reads.extract_if(.., |request| request.deadline < cutoff));
+                if let Some(lock) = queue.lock.as_mut().filter(|lock| lock.report_at <= cx.now) {
                     lock.report_at = cx.now + LOCK_REPORT_INTERVAL;
                     self.to_report.insert((shard, key.clone()));
                 }
             }
         }
-        late.into_iter().for_each(|request| refuse(request, RefusalCause::Locked.into(), cx));
+        expiring.into_iter().for_each(|request| refuse(request, RefusalCause::Locked.into(), cx));
         invariant!(
             replicas.iter().flat_map(Replica::queued_requests).all(|request| request.deadline > cx.now),
             "a request waits for a lock past its deadline"
@@ -365,35 +368,35 @@ impl LockScheduler {
         while let Some((shard, key)) = self.ready_queues.pop_first() {
             let Some(replica) = replicas.get_mut(shard) else { continue };
             replica.revalidate_queues(cx);
-            if let Some(line) = replica.queue_mut(&key) {
-                return Some((shard, key, std::mem::take(&mut line.reads)));
+            if let Some(queue) = replica.queue_mut(&key) {
+                return Some((shard, key, std::mem::take(&mut queue.reads)));
             }
         }
         None
     }
 
-    /// Returns reports for the overdue locks that still exist in `view`. Adds shards with a corrupt row to `broken`.
+    /// Returns reports for the long-held locks that still exist in `view`. Adds shards with a corrupt row to `failed`.
     pub fn take_overdue(
         &mut self,
         replicas: &mut Replicas,
         view: &View,
         now: Instant,
-        broken: &mut Vec<(ShardId, String)>,
+        failed: &mut Vec<(ShardId, String)>,
     ) -> Result<Vec<Send>, EngineError> {
         if self.to_report.is_empty() {
             return Ok(Vec::new());
         }
         let mut overdue = BTreeMap::<(ShardId, LockOwner), Overdue>::new();
         for (shard, key) in std::mem::take(&mut self.to_report) {
-            if broken.last().is_some_and(|(damaged, _)| *damaged == shard) {
+            if failed.last().is_some_and(|(failed_shard, _)| *failed_shard == shard) {
                 continue;
             }
             let Some(replica) = replicas.get_mut(shard) else { continue };
-            let Some(lock) = replica.queue_mut(&key).and_then(|line| line.lock.as_ref()) else { continue };
+            let Some(lock) = replica.queue_mut(&key).and_then(|queue| queue.lock.as_ref()) else { continue };
             let owner = lock.owner.clone();
             let age = now.since(lock.since);
             match ShardView::new(view, shard).row(&key) {
-                Err(EngineError::CorruptRow(why)) => broken.push((shard, why)),
+                Err(EngineError::CorruptRow(reason)) => failed.push((shard, reason)),
                 // Skip a corrupt value: the lock will soon be checked again.
                 Err(EngineError::CorruptValue(_)) => {}
                 Err(error) => return Err(error),
@@ -408,7 +411,8 @@ impl LockScheduler {
         Ok(overdue.into_values().map(|overdue| Send::Overdue(Box::new(overdue))).collect())
     }
 
-    /// Returns whether the next turn has a wait queue to wake or a lock to report, provided that writes are not paused.
+    /// Returns whether the next ready cycle has a wait queue to wake or a lock to report, provided that writes are not
+    /// paused.
     #[inline]
     pub fn has_work(&self) -> bool {
         !self.ready_queues.is_empty() || !self.to_report.is_empty()
@@ -418,14 +422,14 @@ impl LockScheduler {
     pub fn check_invariants(&self, replicas: &Replicas, cx: &Context) {
         for replica in replicas.iter() {
             let shard = replica.shard;
-            for (key, line) in replica.lock_queues() {
-                match line.in_flight {
+            for (key, queue) in replica.lock_queues() {
+                match queue.in_flight {
                     Some(ticket) => invariant!(
                         cx.waiting.in_raft_groups().any(|request| request.ticket == ticket),
                         "{shard}: the queue of {key:?} waits behind a request that has its result"
                     ),
                     None => invariant!(
-                        line.lock.is_some() || self.ready_queues.contains(&(shard, key.clone())),
+                        queue.lock.is_some() || self.ready_queues.contains(&(shard, key.clone())),
                         "{shard}: nothing will wake the queue of the free key {key:?}"
                     ),
                 }
@@ -445,12 +449,12 @@ pub enum LockDecision {
 }
 
 impl LockDecision {
-    /// Decides whether a request that found `key` locked waits or conflicts. A program waits only once, since its other
-    /// keys may be locked by then.
+    /// Decides whether a request that found `key` locked waits or conflicts. A transaction that runs in a single
+    /// command waits only once, since its other keys may be locked by the time it leaves the queue.
     fn for_locked_key(key: &Bytes, request: &PendingDataRequest) -> LockDecision {
         let waits = match &request.op {
             Op::Txn(op) => match &**op {
-                TxnOp::Lock(take) => take.waits,
+                TxnOp::Lock(lock_request) => lock_request.waits,
                 // A commit never waits: its transaction may already hold locks on later keys, so waiting could
                 // deadlock.
                 TxnOp::Commit(..) => false,
@@ -464,13 +468,13 @@ impl LockDecision {
 
 /// Returns the cutoff for queued requests. Those with an earlier deadline are rejected now, since the next tick could
 /// be too late.
-fn refusal_cutoff(cx: &Context) -> Instant {
+fn deadline_cutoff(cx: &Context) -> Instant {
     cx.now + 2 * cx.config.group.tick
 }
 
 /// Rejects the lock requests of transaction `id` in `queue`.
-fn refuse_requests_of(queue: &mut LockQueue, id: TxnId, cx: &mut Context) {
-    let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Lock(take) if take.owner.id == id));
+fn refuse_lock_requests_of(queue: &mut LockQueue, id: TxnId, cx: &mut Context) {
+    let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Lock(lock_request) if lock_request.owner.id == id));
     for (_, request) in queue.writes.extract_if(.., |_, request| is_own(&request.op)) {
         refuse(request, RefusalCause::Locked.into(), cx);
     }
@@ -499,20 +503,20 @@ mod tests {
     fn writes_dequeue_by_deadline_and_wait_for_a_proposed_lock() {
         let shard = ShardId(1);
         let key = Bytes::from_static(b"k");
-        let mut line = LockQueue::default();
+        let mut queue = LockQueue::default();
         for (ticket, deadline) in [(Ticket(1), Instant(9)), (Ticket(2), Instant(5))] {
             let op = Op::Split { key: key.clone(), pins_boundary: true };
-            line.writes.insert(
+            queue.writes.insert(
                 (deadline, ticket),
                 PendingDataRequest { ticket, shard, op, accepted_at: Instant(0), deadline, wait_state: WaitState::New },
             );
         }
-        let lines = ShardLockQueues {
+        let queues = ShardLockQueues {
             leadership: Leadership { term: 1, epoch_version: 1 },
-            by_key: [(key.clone(), line)].into(),
+            by_key: [(key.clone(), queue)].into(),
         };
         let mut replica = Replica::new(shard, ReplicaState::Creating(Box::default()));
-        replica.locks = Some(lines);
+        replica.locks = Some(queues);
 
         let first = replica.next_queued_write(&key).unwrap();
         assert_eq!(first.ticket, Ticket(2));

@@ -91,10 +91,10 @@ impl Store {
         if let Op::Export { from, view: Some(view), bytes_max, .. } = op {
             return self.jobs.exports.queue_page_request(ticket, view, from, bytes_max, &mut self.cx);
         }
-        if let Some(bad) = self.replicas.quarantined(shard) {
-            return Err(Refusal::unavailable(format!("the replica of {shard} is quarantined: {}", bad.reason)));
+        if let Some(quarantined) = self.replicas.quarantined(shard) {
+            return Err(Refusal::unavailable(format!("the replica of {shard} is quarantined: {}", quarantined.reason)));
         }
-        let Some((group, here)) = self.replicas.group(shard).and_then(|group| Some((group, group.machine()?.shard())))
+        let Some((group, descriptor)) = self.replicas.group(shard).and_then(|group| Some((group, group.machine()?.shard())))
         else {
             let routes = self.routes_between(None, op.key());
             return Err(if routes.is_empty() {
@@ -103,21 +103,21 @@ impl Store {
                 RefusalCause::StaleEpoch(routes).into()
             });
         };
-        let is_stale = here.epoch.version != epoch_version || !here.range.contains(op.key());
+        let is_stale = descriptor.epoch.version != epoch_version || !descriptor.range.contains(op.key());
         planted!(DropRangeCheck if op.is_read(), let is_stale = false);
-        planted!(ReadAcrossSplit if op.is_read() && epoch_version + 1 == here.epoch.version, let is_stale = false);
+        planted!(ReadAcrossSplit if op.is_read() && epoch_version + 1 == descriptor.epoch.version, let is_stale = false);
         if is_stale {
-            let routes = self.routes_between(Some(here), op.key());
-            invariant!(!routes.is_empty() || !here.range.contains(op.key()), "{shard}: a refusal lacks its route");
+            let routes = self.routes_between(Some(descriptor), op.key());
+            invariant!(!routes.is_empty() || !descriptor.range.contains(op.key()), "{shard}: stale epoch error has no route");
             self.trace_stale(shard, StaleMessage::OutdatedRoute);
             return Err(RefusalCause::StaleEpoch(routes).into());
         }
-        let is_removed = here.peer(group.replica()).is_none();
+        let is_removed = descriptor.peer(group.replica()).is_none();
         planted!(ReadAfterRemoval, let is_removed = false);
         if is_removed {
             let (_, term) = group.leadership_for_routes();
             return Err(
-                RefusalCause::NotLeader(Box::new(ShardRoute { shard: here.clone(), leader: None, term })).into()
+                RefusalCause::NotLeader(Box::new(ShardRoute { shard: descriptor.clone(), leader: None, term })).into()
             );
         }
         let is_merging = self.is_merging(shard);
@@ -133,14 +133,14 @@ impl Store {
         // Only a leader rejects for a full disk or a corrupt value. A follower redirects to its leader, which may have
         // neither problem.
         if group.is_leader() {
-            self.check_disk_space(&op, here)?;
+            self.check_disk_space(&op, descriptor)?;
             self.disk.corruption.check_write(&op)?;
         }
         check_load(&op, &self.cx.waiting, &self.cx.config)?;
         probe!(Routing, self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
         let request = PendingDataRequest { ticket, shard, op, accepted_at: self.cx.now, deadline, wait_state };
-        let taken = match &request.op {
-            Op::Split { key, pins_boundary: true } if self.may_pin(shard, key) => {
+        let accepted = match &request.op {
+            Op::Split { key, pins_boundary: true } if self.can_pin_boundary(shard, key) => {
                 self.begin_write(request, epoch_version)
             }
             Op::Split { key, pins_boundary } => {
@@ -172,16 +172,16 @@ impl Store {
             op if op.is_read() => self.begin_read(request),
             _ => self.begin_write(request, epoch_version),
         };
-        taken.map_err(|refused| self.replicas.to_refusal(shard, refused))
+        accepted.map_err(|refused| self.replicas.to_refusal(shard, refused))
     }
 
     /// Returns the routes to send back for a request with a stale route: the shard that it addressed, the shard that
     /// owns its key, and all shards in between, which came from the same splits. Shards that the current batch creates
     /// are included, since only the stores of their parent know of them yet.
-    fn routes_between(&self, named: Option<&Shard>, key: &[u8]) -> Vec<ShardRoute> {
+    fn routes_between(&self, addressed: Option<&Shard>, key: &[u8]) -> Vec<ShardRoute> {
         let mut range = KeyRange::of_key(key);
-        if let Some(named) = named.filter(|named| *named.range.start < *key) {
-            range.start.clone_from(&named.range.start);
+        if let Some(addressed) = addressed.filter(|addressed| *addressed.range.start < *key) {
+            range.start.clone_from(&addressed.range.start);
         }
         let shards = self.cx.keys.shards_in(&range);
         let last = shards.len().saturating_sub(ROUTES_MAX.get());
@@ -210,7 +210,7 @@ impl Store {
         let PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state } = request;
         invariant!(
             !self.jobs.consistent_snapshots.is_paused(),
-            "{shard}: a write is proposed during the pause of a cut"
+            "{shard}: proposed a write while a consistent snapshot has paused writes"
         );
         if matches!(op, Op::Range(_) | Op::Split { .. }) {
             return self.propose_range(
@@ -219,16 +219,16 @@ impl Store {
             );
         }
         if let Op::Write(write) = &op
-            && let Some(due) = self.jobs.ttls.expiry_to_remove_first(&mut self.replicas[shard], write, &self.cx)?
+            && let Some(expiry) = self.jobs.ttls.expiry_to_remove_first(&mut self.replicas[shard], write, &self.cx)?
         {
-            self.propose_removal(shard, vec![(write.key.clone(), due)]);
+            self.propose_removal(shard, vec![(write.key.clone(), expiry)]);
         }
         let time = self.timestamp_for(shard, &op)?;
         let proposal = ProposalContext { epoch_version, value_bytes_max: self.cx.config.value_bytes_max as u64, time };
         let command = match op {
             Op::Write(write) => Command::Write(write, proposal),
             Op::Txn(op) => Command::Txn(op, proposal),
-            _ => unreachable!("only these are proposed"),
+            _ => unreachable!("only writes and transactions are proposed here"),
         };
         let token = self.cx.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
@@ -245,14 +245,14 @@ impl Store {
         let op = match command {
             Command::Write(write, _) => Op::Write(write),
             Command::Txn(op, _) => Op::Txn(op),
-            _ => unreachable!("made just now"),
+            _ => unreachable!("command is a write or a transaction"),
         };
         self.jobs.activity.count(shard, &op);
         self.cx.waiting.insert(token, PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state });
         Ok(())
     }
 
-    /// Returns the shard time to put into the command for `op`, or zero if it needs none.
+    /// Returns the timestamp from the shard's TTL clock to put into the command for `op`, or zero if it needs none.
     fn timestamp_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, Refused> {
         if self.replicas[shard].needs_time(op) { self.time_for_proposal(shard) } else { Ok(0) }
     }
@@ -269,11 +269,11 @@ impl Store {
         planted!(ReadAfterRemoval, let is_local = {
             is_local || self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()))
         });
-        let taken = self.with_group(shard, |group| {
+        let accepted = self.with_group(shard, |group| {
             group.allow_direct_reads();
             if is_local { group.read_applied(token) } else { group.read(token, may_ask_leader) }
         });
-        taken.unwrap_or(Err(Refused::NotLeader))?;
+        accepted.unwrap_or(Err(Refused::NotLeader))?;
         self.cx.dirty_shards.insert(shard);
         self.jobs.activity.count(shard, &request.op);
         if self.cx.traces_requests && request.wait_state != WaitState::Local {
@@ -284,12 +284,12 @@ impl Store {
     }
 
     /// Fails the pending request with `token`. A read is rejected as unavailable, and a write gets an unknown outcome.
-    pub(super) fn fail_as_unknown(&mut self, token: u64, why: &str) {
+    pub(super) fn fail_as_unknown(&mut self, token: u64, reason: &str) {
         if let Some(waiting) = self.cx.waiting.remove(token) {
             let reply = if waiting.op.is_read() {
-                DataReply::Refused(Refusal::unavailable(why.into()))
+                DataReply::Refused(Refusal::unavailable(reason.into()))
             } else {
-                DataReply::Unknown(why.into())
+                DataReply::Unknown(reason.into())
             };
             self.cx.out.reply(waiting.ticket, reply);
         }
@@ -297,7 +297,7 @@ impl Store {
 
     /// Handles the outcome of a proposal, and returns the response if a request is waiting for it.
     pub(super) fn handle_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
-        self.jobs.is_sweep_due |= matches!(outcome, Outcome::Applied(Reply::RangeDeleted { .. }));
+        self.jobs.is_tombstone_sweep_due |= matches!(outcome, Outcome::Applied(Reply::RangeDeleted { .. }));
         let Some(request) = self.cx.waiting.remove(token) else {
             let (shard, proposer) = self.cx.tokens.take(token)?;
             match proposer {
@@ -307,7 +307,7 @@ impl Store {
                 Proposer::Clock => self.replicas[shard].ttl.on_clock_outcome(&outcome),
                 Proposer::Split => self.jobs.splits.on_outcome(shard, token, &outcome, &mut self.cx),
                 Proposer::Freeze => self.jobs.merges.on_outcome(shard, token, &outcome, &mut self.cx),
-                Proposer::Sweep => self.jobs.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),
+                Proposer::Sweep => self.jobs.is_tombstone_sweep_due |= matches!(outcome, Outcome::Applied(_)),
                 // Nothing to do: if the merge is still unconfirmed, the shard proposes again on a later tick.
                 Proposer::ConfirmMerge => {}
             }
@@ -324,20 +324,20 @@ impl Store {
                 self.add_unix_time(shard, &mut response);
                 let replica = &mut self.replicas[shard];
                 self.jobs.locks.on_txn_applied(replica, &request, &response, released_keys, &mut self.cx);
-                for (key, due) in expiries {
-                    self.jobs.ttls.record_expiry(replica, key, due, &self.cx);
+                for (key, expiry) in expiries {
+                    self.jobs.ttls.record_expiry(replica, key, expiry, &self.cx);
                 }
                 response.into()
             }
-            Outcome::Applied(Reply::Written(written, due, bucket_due)) => {
-                if let Some((bucket, due)) = bucket_due.map(|boxed| *boxed) {
-                    self.jobs.ttls.record_expiry(&mut self.replicas[shard], bucket, due, &self.cx);
+            Outcome::Applied(Reply::Written(written, expiry, bucket_expiry)) => {
+                if let Some((bucket, expiry)) = bucket_expiry.map(|boxed| *boxed) {
+                    self.jobs.ttls.record_expiry(&mut self.replicas[shard], bucket, expiry, &self.cx);
                 }
-                if let Some(due) = due {
+                if let Some(expiry) = expiry {
                     self.jobs.ttls.record_expiry(
                         &mut self.replicas[shard],
                         Bytes::copy_from_slice(op.key()),
-                        due,
+                        expiry,
                         &self.cx,
                     );
                 }
@@ -346,17 +346,17 @@ impl Store {
                 }
                 DataReply::Done(OpResult::Written(written))
             }
-            Outcome::Applied(Reply::Range(answer)) => answer.into(),
+            Outcome::Applied(Reply::Range(range_reply)) => range_reply.into(),
             Outcome::Applied(Reply::RangeDeleted { end, is_at_boundary }) => {
                 ranges::deletion_response(op, end, is_at_boundary).into()
             }
-            Outcome::Applied(Reply::RetryLater(why)) => DataReply::Refused(Refusal::overloaded(why)),
+            Outcome::Applied(Reply::RetryLater(reason)) => DataReply::Refused(Refusal::overloaded(reason)),
             Outcome::Applied(Reply::Done) => DataReply::Done(OpResult::Written(Written::DONE)),
             Outcome::Applied(Reply::SplitPrepared | Reply::Expired(_)) => {
-                DataReply::Unknown("another command took the write's place".into())
+                DataReply::Unknown("the write's log position was taken by another command".into())
             }
             Outcome::Applied(Reply::EntryBudgetExceeded) => {
-                DataReply::Refused(Refusal::overloaded("other transactions copy long values".into()))
+                DataReply::Refused(Refusal::overloaded("other transactions in the same log entry copy too many large values".into()))
             }
             Outcome::Applied(Reply::KeyIsBusy(busy)) => {
                 DataReply::Refused(Refusal::new(RefusalCause::KeyIsBusy(Some(busy)), busy.to_string()))
@@ -367,7 +367,7 @@ impl Store {
             Outcome::Applied(Reply::IdempotencyKeyReused) => {
                 DataReply::Refused(RefusalCause::IdempotencyKeyReused.into())
             }
-            Outcome::Applied(Reply::Invalid(why)) => DataReply::Refused(Refusal::invalid(why)),
+            Outcome::Applied(Reply::Invalid(reason)) => DataReply::Refused(Refusal::invalid(reason)),
             Outcome::Applied(Reply::StaleEpoch(current) | Reply::DescriptorChanged(current)) => {
                 DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(Some(&current), op.key())).into())
             }
@@ -377,23 +377,24 @@ impl Store {
         Some(Send::Reply { ticket, reply })
     }
 
-    /// Adds the shard's Unix time to a response with keys that a transaction has read, for use by its scripts.
-    fn add_unix_time(&mut self, shard: ShardId, answer: &mut TxnReply) {
-        if self.cx.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(answer, TxnReply::Observed(_)) {
+    /// Adds the current Unix time, according to the shard's clock, to the response to a transaction's read. Scripts
+    /// that run in the transaction use it as their time.
+    fn add_unix_time(&mut self, shard: ShardId, txn_reply: &mut TxnReply) {
+        if self.cx.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(txn_reply, TxnReply::Observed(_)) {
             let unix_time = self.jobs.ttls.wall_time(&self.replicas[shard], &self.cx);
             if unix_time > 0 {
-                answer.set_unix_time(unix_time);
+                txn_reply.set_unix_time(unix_time);
             }
         }
     }
 
-    /// Serves a confirmed read from `rows`. Returns `None` if there is nothing to send yet. `is_as_in_view` says that
-    /// the replica's state machine matches the view.
+    /// Serves a read whose read index is confirmed, from `rows`. Returns `None` if there is nothing to send yet.
+    /// `is_view_current` means that the replica has applied nothing since the view was taken.
     pub(super) fn serve_read(
         &mut self,
         token: u64,
         rows: &ShardView,
-        is_as_in_view: bool,
+        is_view_current: bool,
     ) -> Result<Option<Send>, EngineError> {
         // On an error the request stays pending, and is failed when the replica is quarantined.
         let Some(request @ PendingDataRequest { ticket, shard, op, wait_state, .. }) = self.cx.waiting.get(token)
@@ -404,8 +405,8 @@ impl Store {
         let shard = *shard;
         if !self.has_response_budget() {
             self.cx.waiting.remove(token);
-            let why = "too many bytes are being read at once (limits.memory-max)".into();
-            return Ok(Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::overloaded(why)) }));
+            let reason = "too many bytes are being read at once (limits.memory-max)".into();
+            return Ok(Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::overloaded(reason)) }));
         }
         // A read that panics has changed nothing, so the replica keeps running. The request is rejected permanently,
         // since it would panic on another store too.
@@ -423,17 +424,17 @@ impl Store {
         {
             return Ok(Some(scan));
         }
-        let op = &self.cx.waiting.get(token).expect("looked at just now").op;
+        let op = &self.cx.waiting.get(token).expect("read is pending").op;
         let export_view = self.jobs.exports.next_view(self.cx.id, self.cx.incarnation);
         let replica = &self.replicas[shard];
         let reader = ReadContext { replica, export_view, times, waited_for };
-        let own = replica.group().filter(|_| is_as_in_view).and_then(Group::applied_machine);
+        let own = replica.group().filter(|_| is_view_current).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
         // After two prefetches, block on the disk: the caches may be too small to hold a long page.
-        let may_wait = !self.jobs.readers.is_enabled() || self.cx.waiting.prefetches(token) >= 2;
-        let patience = if may_wait { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
-        let read = catch_panic(|| patience.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
-            .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, why)))));
+        let may_block = !self.jobs.readers.is_enabled() || self.cx.waiting.prefetches(token) >= 2;
+        let blocking_mode = if may_block { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
+        let read = catch_panic(|| blocking_mode.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
+            .unwrap_or_else(|reason| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, reason)))));
         let read = match read {
             Err(EngineError::CorruptValue(key)) => {
                 probe!(Routing, "a read meets a damaged value");
@@ -447,7 +448,7 @@ impl Store {
         };
         if let Err(ReadObstacle::Locked(blocked)) = read {
             let (request, BlockingLock(key, owner)) =
-                (self.cx.waiting.remove(token).expect("looked at just now"), *blocked);
+                (self.cx.waiting.remove(token).expect("read is pending"), *blocked);
             return Ok(self.jobs.locks.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx));
         }
         if let Err(ReadObstacle::Expired(keys)) = read {
@@ -470,20 +471,20 @@ impl Store {
             assert!(own.is_none_or(|(own, _)| own == applied), "{shard}: the view has another applied index");
             self.cx.out.trace_events.push(TraceEvent::ReadServed { shard, replica: group.replica(), token, applied });
         }
-        let PendingDataRequest { op, .. } = self.cx.waiting.remove(token).expect("looked at just now");
+        let PendingDataRequest { op, .. } = self.cx.waiting.remove(token).expect("read is pending");
         let read = read.map(|mut reply| {
-            if let (Op::Txn(op), DataReply::Done(OpResult::Txn(answer))) = (&op, &mut reply)
+            if let (Op::Txn(op), DataReply::Done(OpResult::Txn(txn_reply))) = (&op, &mut reply)
                 && matches!(**op, TxnOp::ReadWithTime(_))
             {
-                self.add_unix_time(shard, answer);
+                self.add_unix_time(shard, txn_reply);
             }
             let time = times.now.unwrap_or(0);
-            self.jobs.exports.hold_view(reply, shard, rows.view, time, &self.replicas, &self.cx.config)
+            self.jobs.exports.finish_first_page(reply, shard, rows.view, time, &self.replicas, &self.cx.config)
         });
         self.turn.response_bytes += read.as_ref().map_or(0, response_bytes);
         let reply = read.unwrap_or_else(|_not_owned| {
-            let named = self.replicas.descriptor(shard);
-            DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(named, op.key())).into())
+            let addressed = self.replicas.descriptor(shard);
+            DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(addressed, op.key())).into())
         });
         Ok(Some(Send::Reply { ticket, reply }))
     }

@@ -22,12 +22,12 @@ const FLAGGED_ROWS_MAX: Threshold<usize> = threshold!("cut-lock-search-rows", 40
 /// The result of a read, or the panic message if it panicked.
 type PanicOr<T> = Result<Result<T, EngineError>, String>;
 
-/// A job that reads a page or a primary lock from a consistent snapshot.
+/// A job that reads a page of rows, or a transaction's primary lock, from a consistent snapshot.
 pub struct SnapshotPageJob {
     pub(super) ticket: Ticket,
     pub(super) snapshot_id: ConsistentSnapshotId,
     pub(super) shard: ShardId,
-    /// The shard time in the view, in milliseconds.
+    /// The time on the shard's TTL clock when the view was pinned, in milliseconds.
     pub(super) time: u64,
     pub(super) step: ConsistentSnapshotStep,
     pub(super) view: View,
@@ -56,7 +56,7 @@ impl SnapshotPageJob {
 }
 
 /// Reads a page or a primary lock from one shard of a consistent snapshot, and reports its size in `bytes`. `time` is
-/// the shard time in the view.
+/// the time on the shard's TTL clock when the view was pinned.
 fn read_step(
     shard: &ShardView,
     time: u64,
@@ -84,11 +84,11 @@ fn read_step(
             let bytes_max = SCAN_BYTES_MAX.get().min(*bytes_max as usize);
             let mut rows = Vec::new();
             let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
-                let is_taken = rows.len() < *rows_max as usize;
-                if is_taken {
+                let has_room = rows.len() < *rows_max as usize;
+                if has_room {
                     rows.extend(snapshot_row(key, row, time, bytes));
                 }
-                is_taken
+                has_room
             })?;
             scanned.map(|(next, end)| {
                 ConsistentSnapshotReply::Page(ConsistentSnapshotPage { rows, next, end, stamp: None })
@@ -114,7 +114,7 @@ fn read_step(
                 ConsistentSnapshotReply::Page(ConsistentSnapshotPage { rows, next, end: Bytes::new(), stamp: None })
             })
         }
-        _ => unreachable!("only these read rows"),
+        _ => unreachable!("step does not read rows"),
     };
     Ok(reply.unwrap_or(ConsistentSnapshotReply::NotFound))
 }
@@ -142,7 +142,7 @@ pub struct ExportPageJob {
     pub(super) shard: ShardId,
     pub(super) from: Bytes,
     pub(super) bytes_max: u32,
-    /// The shard time in the view, if the pages include TTLs.
+    /// The time on the shard's TTL clock when the view was pinned, if the pages include TTLs.
     pub(super) time: Option<u64>,
     pub(super) view: View,
 }

@@ -1,5 +1,5 @@
 //! Serves the long polls of watches from the replicas' change histories. A poll without changes waits, and is checked
-//! again after each turn of its shards.
+//! again after each ready cycle of its shards.
 //!
 //! Invariants:
 //! - a replica responds only for its own keys, since revisions of different shards are not comparable (asserted);
@@ -25,41 +25,41 @@ use crate::{
     wire::{ChangeEvent, Poll, PollOutcome, SpanUpdate},
 };
 
-/// The maximum number of waiting polls in a store.
-const WAITING_MAX: usize = 4096;
-/// The maximum number of per-shard parts into which the spans of one poll may divide.
-const PARTS_MAX: usize = 4 * Poll::SPANS_MAX;
-/// The maximum time that a poll waits for changes.
+/// The maximum number of long-poll watch requests that may wait in a store.
+const WAITING_POLLS_MAX: usize = 4096;
+/// The maximum number of parts that one watch poll may have, once its key ranges are divided at shard boundaries.
+const SPAN_PARTS_MAX: usize = 4 * Poll::SPANS_MAX;
+/// The maximum time that a long-poll watch request waits for changes.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The part of a polled span that lies within one shard.
+/// The part of a watched key range (a *span*) that lies within one shard.
 struct SpanPart {
     shard: ShardId,
-    /// The shard's epoch version when the poll arrived.
+    /// The shard's epoch version when the watch request arrived.
     epoch_version: u64,
-    /// The index of the span in the poll request.
+    /// The index of the watched key range in the request's list.
     span: u32,
     range: KeyRange,
-    /// The revision after which the poll requests changes.
+    /// The watcher wants the changes after this revision.
     start_revision: u64,
     /// The revision up to which these keys are known to be unchanged since `start_revision`.
     checked_revision: u64,
 }
 
 struct PendingPoll {
-    /// The parts of the poll's spans, sorted by shard.
+    /// The watched key ranges, divided at shard boundaries and sorted by shard.
     parts: Vec<SpanPart>,
     deadline: Instant,
     bytes_max: usize,
     allows_followers: bool,
 }
 
-/// The watch polls that are waiting for changes.
+/// The long-poll watch requests that are waiting for changes.
 #[derive(Default)]
 pub struct Polls {
     by_ticket: BTreeMap<Ticket, PendingPoll>,
     by_shard: BTreeSet<(ShardId, Ticket)>,
-    /// The shards whose waiting polls must be checked for new changes.
+    /// The shards whose waiting watch requests must be checked for new changes.
     dirty_shards: BTreeSet<ShardId>,
 }
 
@@ -72,7 +72,8 @@ impl Polls {
         self.by_ticket.iter().flat_map(|(ticket, poll)| poll.parts.iter().map(|part| (*ticket, part)))
     }
 
-    /// Schedules a check of the polls on `shard`, because its replica has had a turn or was removed.
+    /// Schedules a check of the watch requests that wait on `shard`, because its replica has had a ready cycle or was
+    /// removed.
     #[inline]
     pub fn mark_dirty(&mut self, shard: ShardId) {
         if !self.by_shard.is_empty() && self.tickets_for(shard).next().is_some() {
@@ -80,19 +81,19 @@ impl Polls {
         }
     }
 
-    /// Responds to a poll immediately, or keeps it until its keys change or its wait time expires.
+    /// Responds to a long-poll watch request immediately, or keeps it until its keys change or its wait time expires.
     pub fn poll(&mut self, ticket: Ticket, poll: Poll, sources: &PollSources, cx: &mut Context) {
         let Poll { spans, wait, bytes_max, allows_followers } = poll;
         let mut reply = |polled| cx.out.send_before_commit.push(Send::PollResponse { ticket, polled });
         let mut parts = Vec::new();
         let mut unknown = Vec::new();
-        for (span, asked) in (0..).zip(spans) {
+        for (span, requested) in (0..).zip(spans) {
             let mut known = Vec::new();
-            for shard in cx.keys.shards_in(&asked.range) {
+            for shard in cx.keys.shards_in(&requested.range) {
                 let source = sources.source(shard, allows_followers);
-                let own = cx.keys.range_of(shard).and_then(|own| own.intersection(&asked.range));
+                let own = cx.keys.range_of(shard).and_then(|own| own.intersection(&requested.range));
                 planted!(PollBeyondRange, let own = own.filter(|_| source.is_none()));
-                let range = own.unwrap_or_else(|| asked.range.clone());
+                let range = own.unwrap_or_else(|| requested.range.clone());
                 known.push(range.clone());
                 let Some((machine, history)) = source else {
                     unknown.push(SpanUpdate {
@@ -102,13 +103,14 @@ impl Polls {
                     });
                     continue;
                 };
-                if machine.is_frozen() && asked.revision >= machine.revision() {
-                    // Omit the route: the frozen shard's own route would send the next poll here again.
+                if machine.is_frozen() && requested.revision >= machine.revision() {
+                    // The shard is frozen for a merge, so further changes happen in its left neighbour. Omit the route,
+                    // which would send the watcher's next request to this frozen shard again.
                     unknown.push(SpanUpdate { span, range, outcome: PollOutcome::Elsewhere(None) });
                     continue;
                 }
                 let epoch_version = machine.shard().epoch.version;
-                let start_revision = asked.revision;
+                let start_revision = requested.revision;
                 for (range, is_known) in history.coverage(&range, start_revision) {
                     probe!(Watches, !is_known, "a poll asks for changes that a replica has forgotten");
                     match is_known {
@@ -125,9 +127,9 @@ impl Polls {
                 }
             }
             let elsewhere = |range| SpanUpdate { span, range, outcome: PollOutcome::Elsewhere(None) };
-            unknown.extend(asked.range.subtract(known).into_iter().map(elsewhere));
-            if parts.len() + unknown.len() > PARTS_MAX.max(sources.replicas.durable_count() + Poll::SPANS_MAX) {
-                return reply(Err("the spans of a poll have too many shards".into()));
+            unknown.extend(requested.range.subtract(known).into_iter().map(elsewhere));
+            if parts.len() + unknown.len() > SPAN_PARTS_MAX.max(sources.replicas.durable_count() + Poll::SPANS_MAX) {
+                return reply(Err("the watched key ranges cover too many shards".into()));
             }
         }
         parts.sort_by_key(|part| part.shard);
@@ -141,8 +143,8 @@ impl Polls {
             unknown.extend(sources.collect_changes(poll));
             return reply(Ok(unknown));
         }
-        if self.by_ticket.len() >= WAITING_MAX {
-            return reply(Err(format!("{WAITING_MAX} polls wait in this store")));
+        if self.by_ticket.len() >= WAITING_POLLS_MAX {
+            return reply(Err(format!("too many watch polls are waiting in this store ({WAITING_POLLS_MAX})")));
         }
         self.by_shard.extend(poll.parts.iter().map(|part| (part.shard, ticket)));
         self.by_ticket.insert(ticket, poll);
@@ -153,11 +155,11 @@ impl Polls {
         out.send_before_commit.push(Send::PollResponse { ticket, polled: Ok(sources.collect_changes(poll)) });
     }
 
-    /// Responds to the waiting polls whose keys have changed.
+    /// Responds to the waiting watch requests whose keys have changed.
     pub fn work(&mut self, sources: &PollSources, out: &mut StoreReady) {
         while let Some(shard) = self.dirty_shards.pop_first() {
             for ticket in self.tickets_for(shard).collect::<Vec<_>>() {
-                let mut poll = self.by_ticket.remove(&ticket).expect("it is listed");
+                let mut poll = self.by_ticket.remove(&ticket).expect("indexed poll exists");
                 let first = poll.parts.partition_point(|part| part.shard < shard);
                 let mut own = poll.parts[first..].iter_mut().take_while(|part| part.shard == shard);
                 match own.all(|part| sources.advance(part, poll.allows_followers)) {
@@ -168,12 +170,12 @@ impl Polls {
         }
     }
 
-    /// Responds to the polls whose wait time has expired.
+    /// Responds to the watch requests whose wait time has expired.
     pub fn tick(&mut self, now: Instant, sources: &PollSources, out: &mut StoreReady) {
-        let over: Vec<_> = self.by_ticket.extract_if(.., |_, poll| poll.deadline <= now).collect();
-        over.into_iter().for_each(|(ticket, poll)| self.respond(ticket, poll, sources, out));
-        assert!(self.by_ticket.len() <= WAITING_MAX, "too many polls wait");
-        assert!(!self.by_ticket.is_empty() || self.by_shard.is_empty(), "a shard lists a poll that was answered");
+        let expired: Vec<_> = self.by_ticket.extract_if(.., |_, poll| poll.deadline <= now).collect();
+        expired.into_iter().for_each(|(ticket, poll)| self.respond(ticket, poll, sources, out));
+        assert!(self.by_ticket.len() <= WAITING_POLLS_MAX, "too many waiting polls");
+        assert!(!self.by_ticket.is_empty() || self.by_shard.is_empty(), "shard index contains a finished poll");
         invariant!(
             self.by_shard.iter().all(|(shard, _)| {
                 self.dirty_shards.contains(shard)
@@ -183,28 +185,28 @@ impl Polls {
         );
         invariant!(
             self.parts().all(|(_, part)| self.dirty_shards.contains(&part.shard) || !sources.has_changes(part)),
-            "a poll sleeps although its keys have changed"
+            "poll is still waiting although its keys have changed"
         );
     }
 
-    /// Returns whether the next turn has waiting polls to check for new changes.
+    /// Returns whether the next ready cycle has waiting watch requests to check for new changes.
     #[inline]
     pub fn has_work(&self) -> bool {
         !self.dirty_shards.is_empty()
     }
 
-    /// Asserts that the index by shard lists exactly the waiting polls.
+    /// Asserts that the index by shard lists exactly the waiting watch requests.
     pub fn check_invariants(&self) {
         let waiting: BTreeSet<_> = self.parts().map(|(ticket, part)| (part.shard, ticket)).collect();
-        invariant!(waiting == self.by_shard, "the shards list other polls than those that wait");
+        invariant!(waiting == self.by_shard, "shard index does not match the waiting polls");
     }
 }
 
-/// The replicas from whose change histories polls are served.
+/// The replicas from whose change histories watch requests are served.
 pub struct PollSources<'a> {
     replicas: &'a Replicas,
 
-    /// A number that varies with the store's traffic, and selects which part of a poll is served first.
+    /// An arbitrary, changing number that selects which shard of a watch request is served first, so that none starves.
     rotation: u64,
 }
 
@@ -213,17 +215,17 @@ impl<'a> PollSources<'a> {
         PollSources { replicas, rotation }
     }
 
-    /// Returns the state machine and change history of `shard`, if this replica may serve the poll.
-    fn source(&self, shard: ShardId, asks_followers: bool) -> Option<(&KvMachine, &History)> {
+    /// Returns the state machine and change history of `shard`, if this replica may serve watch requests.
+    fn source(&self, shard: ShardId, allows_followers: bool) -> Option<(&KvMachine, &History)> {
         let replica = self.replicas.get(shard)?;
-        let group = replica.active().filter(|group| asks_followers || group.is_leader())?;
+        let group = replica.active().filter(|group| allows_followers || group.is_leader())?;
         group.machine().zip(replica.histories.for_watches.as_ref())
     }
 
     /// Returns the state machine and change history for `part`, if the shard's range is unchanged and its history is
     /// still complete.
-    fn source_of(&self, part: &SpanPart, asks_followers: bool) -> Option<(&KvMachine, &History)> {
-        self.source(part.shard, asks_followers).filter(|(machine, history)| {
+    fn source_of(&self, part: &SpanPart, allows_followers: bool) -> Option<(&KvMachine, &History)> {
+        self.source(part.shard, allows_followers).filter(|(machine, history)| {
             let is_known = |(_, is_known): &(KeyRange, bool)| *is_known;
             machine.shard().epoch.version == part.epoch_version
                 && history.coverage(&part.range, part.checked_revision).iter().all(is_known)
@@ -235,10 +237,10 @@ impl<'a> PollSources<'a> {
         history.is_some_and(|history| history.changes_after(&part.range, part.checked_revision).next().is_some())
     }
 
-    /// Advances `part` to its shard's current revision. Returns false if it has changes, or if the watcher must poll
-    /// again.
-    fn advance(&self, part: &mut SpanPart, asks_followers: bool) -> bool {
-        let Some((machine, history)) = self.source_of(part, asks_followers) else { return false };
+    /// Advances `part` to its shard's current revision. Returns false if the request must be answered instead: the keys
+    /// have changed, or this replica can no longer serve them.
+    fn advance(&self, part: &mut SpanPart, allows_followers: bool) -> bool {
+        let Some((machine, history)) = self.source_of(part, allows_followers) else { return false };
         let is_same = history.changes_after(&part.range, part.checked_revision).next().is_none();
         if is_same {
             part.checked_revision = part.checked_revision.max(machine.revision());
@@ -246,8 +248,8 @@ impl<'a> PollSources<'a> {
         is_same && !machine.is_frozen()
     }
 
-    /// Collects the changes for all parts of a poll. A part that this replica can no longer serve gets no changes, and
-    /// the watcher learns the reason from its next poll.
+    /// Collects the changes for all key ranges of a watch request. A range that this store can no longer serve gets no
+    /// changes, and the watcher learns the reason from its next request.
     fn collect_changes(
         &self,
         PendingPoll { mut parts, bytes_max, allows_followers, .. }: PendingPoll,
@@ -261,15 +263,15 @@ impl<'a> PollSources<'a> {
             let mut changes = Vec::<ChangeEvent>::new();
             let mut revision = part.checked_revision;
             if let Some((machine, history)) = self.source_of(&part, allows_followers) {
-                invariant!(machine.shard().range.covers(&part.range), "{} answers a poll for foreign keys", part.shard);
+                invariant!(machine.shard().range.covers(&part.range), "{} served a poll for keys outside its range", part.shard);
                 revision = revision.max(machine.revision());
-                for changed in history.changes_after(&part.range, part.checked_revision) {
-                    if bytes > bytes_max && changes.last().is_none_or(|last| last.revision < changed.revision) {
-                        revision = changed.revision - 1;
+                for change in history.changes_after(&part.range, part.checked_revision) {
+                    if bytes > bytes_max && changes.last().is_none_or(|last| last.revision < change.revision) {
+                        revision = change.revision - 1;
                         break;
                     }
-                    bytes += size_of::<ChangeEvent>() + changed.bytes();
-                    changes.push(changed);
+                    bytes += size_of::<ChangeEvent>() + change.bytes();
+                    changes.push(change);
                 }
             }
             if revision > part.start_revision {

@@ -18,9 +18,9 @@ use crate::{
     wire::{Op, RangeOp, RangeReply, TxnOp},
 };
 
-/// The maximum number of shards that concurrently remove the rows under their range tombstones. One turn may apply a
-/// batch for each, which delays other requests.
-const SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2);
+/// The maximum number of shards that concurrently remove the rows under their range tombstones. Each of them may delete
+/// a batch of rows in the same ready cycle, which delays other requests.
+const CONCURRENT_SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2);
 
 /// The part of a range that one command may delete.
 enum DeletablePrefix {
@@ -33,15 +33,15 @@ enum DeletablePrefix {
 }
 
 impl Store {
-    /// Returns whether this store leads `shard`, and `key` is its start key and not pinned yet. An administrator's
-    /// split at that key then pins the boundary.
-    pub(super) fn may_pin(&self, shard: ShardId, key: &[u8]) -> bool {
+    /// Returns whether a split at `key` only has to pin an existing boundary, which protects it from automatic merges.
+    /// That is the case if this store leads `shard`, and `key` is the shard's start key and is not pinned yet.
+    pub(super) fn can_pin_boundary(&self, shard: ShardId, key: &[u8]) -> bool {
         let machine = self.replicas.machine_if_leader(shard);
         machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_pinned())
     }
 
-    /// Proposes a range deletion, the merge of a frozen shard, a new version generation, or the pinning of an existing
-    /// boundary.
+    /// Proposes a command that affects a whole key range: `DeleteRange`, `Absorb` (a merge), `RaiseGeneration` or
+    /// `PinBoundary`.
     pub(super) fn propose_range(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refused> {
         let ticket = request.ticket;
         let shard = request.shard;
@@ -64,7 +64,7 @@ impl Store {
                 Command::RaiseGeneration { epoch_version, generation }
             }
             Some(RangeOp::List { .. } | RangeOp::Check(_) | RangeOp::Merge(_)) => {
-                unreachable!("only these are proposed")
+                unreachable!("List, Check and Merge are not proposed here")
             }
         };
         if let Command::DeleteRange { range, .. } = &command {
@@ -78,18 +78,18 @@ impl Store {
     }
 
     fn deletable_prefix(&self, shard: ShardId, range: &KeyRange) -> DeletablePrefix {
-        let unseen = self.jobs.ttls.first_unscanned_key(&self.replicas[shard]);
-        if unseen.is_some_and(|unseen| *unseen <= *range.start) {
+        let first_unscanned = self.jobs.ttls.first_unscanned_key(&self.replicas[shard]);
+        if first_unscanned.is_some_and(|first_unscanned| *first_unscanned <= *range.start) {
             return DeletablePrefix::LocksUnknown;
         }
         let proposed = self.cx.waiting.ops_of(shard).filter_map(|op| {
             let Op::Txn(op) = op else { return None };
-            let TxnOp::Lock(take) = &**op else { return None };
-            op.keys().find(|key| range.contains(key) && **key != take.owner.primary)
+            let TxnOp::Lock(lock) = &**op else { return None };
+            op.keys().find(|key| range.contains(key) && **key != lock.owner.primary)
         });
         let locked = proposed.chain(self.replicas[shard].locked_keys(range).next()).map(|key| &key[..]).min();
         planted!(DeleteHeld, let locked = None);
-        let end = locked.into_iter().chain(unseen).filter(|key| range.contains(key)).min();
+        let end = locked.into_iter().chain(first_unscanned).filter(|key| range.contains(key)).min();
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");
         match end {
             Some(end) if *end == *range.start => DeletablePrefix::Locked,
@@ -99,15 +99,16 @@ impl Store {
         }
     }
 
-    /// Proposes the next sweeps after a turn in which a sweep or a range deletion was applied.
-    pub(in crate::store) fn continue_sweeping(&mut self) {
-        if !self.jobs.copy_pacer.is_paused() && std::mem::take(&mut self.jobs.is_sweep_due) {
+    /// Proposes to delete the next batch of rows under range tombstones, if the last ready cycle applied a range
+    /// deletion or such a batch.
+    pub(in crate::store) fn continue_tombstone_sweeps(&mut self) {
+        if !self.jobs.copy_pacer.is_paused() && std::mem::take(&mut self.jobs.is_tombstone_sweep_due) {
             self.sweep();
         }
     }
 
-    /// Proposes sweeps for shards with range tombstones, unless background copying or writes are paused, or the disk is
-    /// full.
+    /// Proposes to delete a batch of rows in shards with range tombstones, unless background I/O or writes are paused,
+    /// or the disk is full.
     pub(in crate::store) fn sweep(&mut self) {
         if self.jobs.copy_pacer.is_paused()
             || self.jobs.consistent_snapshots.is_paused()
@@ -120,7 +121,7 @@ impl Store {
             self.replicas.machine_if_leader(*shard).is_some_and(KvMachine::has_deleted_ranges)
                 && !sweeping.contains(shard)
         };
-        let due = self.jobs.unsettled_shards.iter().copied().filter(is_due).take(SWEEPS_MAX.get() - sweeping.len());
+        let due = self.jobs.shards_with_range_work.iter().copied().filter(is_due).take(CONCURRENT_SWEEPS_MAX.get() - sweeping.len());
         for shard in due.collect::<Vec<_>>() {
             self.propose(shard, &Command::SweepTombstones, Proposer::Sweep);
         }

@@ -17,14 +17,16 @@ use crate::{
 /// The maximum bytes of rows in one page of a scan or an export.
 pub(in crate::store) const SCAN_BYTES_MAX: Threshold<usize> = threshold!("store-page-bytes", 4 << 20);
 
-/// The shard times that a read needs to evaluate TTLs. The default is for a shard without TTLs.
+/// The times, in milliseconds on the shard's TTL clock, that a read needs to evaluate TTLs. The default is for a shard
+/// without TTLs.
 #[derive(Clone, Copy, Default)]
 pub struct ReadTimes {
-    /// The leader's shard time at some moment during the read. `None` if a follower does not know it.
+    /// The time on the leader's TTL clock at some moment during the read. `None` if a follower does not know it.
     pub now: Option<u64>,
-    /// The read must not return a value that expires before this shard time.
+    /// The read must not return a value that expires before this time on the shard's TTL clock.
     pub expiry_cutoff: u64,
-    /// An export may pin a view only if the shard's log has reached this time.
+    /// An export may pin a view only if the last timestamp applied from the shard's log is at least this. An older view
+    /// could show keys that have expired.
     pub logged_time_min: u64,
 }
 
@@ -73,10 +75,10 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
                 return Ok(Err(ReadObstacle::NotOwned));
             };
             let time = times.now.unwrap_or(0).max(shard.time()?);
-            let has_ttl = |seen: &ObservedKey| seen.found.as_ref().is_some_and(|found| found.millis_left.is_some());
+            let has_ttl = |observed: &ObservedKey| observed.found.as_ref().is_some_and(|found| found.millis_left.is_some());
             match shard::read_for_txn(shard, keys, newest, (time, times.expiry_cutoff))? {
-                Ok(seen) if times.now.is_none() && seen.iter().any(has_ttl) => Err(ReadObstacle::NoLeaderTime),
-                seen => seen.map(|seen| TxnReply::Observed(seen).into()),
+                Ok(observed) if times.now.is_none() && observed.iter().any(has_ttl) => Err(ReadObstacle::NoLeaderTime),
+                observed => observed.map(|observed| TxnReply::Observed(observed).into()),
             }
         }
         Op::Range(op) if let RangeOp::Check(span) = &**op => {
@@ -84,7 +86,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             checked.map(|is_unchanged| RangeReply::Checked { is_unchanged }.into())
         }
         Op::Range(op) => {
-            let RangeOp::List { range, rows_max, bytes_max } = &**op else { unreachable!("the others are no reads") };
+            let RangeOp::List { range, rows_max, bytes_max } = &**op else { unreachable!("range operation is not a read") };
             let limits = page_limits(*rows_max, *bytes_max);
             shard::list_for_watch(shard, range, limits, since, times.now.unwrap_or(0).max(shard.time()?))?
                 .map(Into::into)
@@ -118,8 +120,8 @@ fn read_key(
         CurrentValue::Locked(owner) => {
             return Ok(Err(ReadObstacle::Locked(Box::new(BlockingLock(read.key.clone(), owner)))));
         }
-        CurrentValue::Expired(due) => {
-            return Ok(Err(ReadObstacle::Expired(vec![(Bytes::copy_from_slice(&read.key), due)])));
+        CurrentValue::Expired(expiry) => {
+            return Ok(Err(ReadObstacle::Expired(vec![(Bytes::copy_from_slice(&read.key), expiry)])));
         }
     };
     let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.detail == ReadDetail::Ttl);
@@ -138,7 +140,7 @@ fn read_key(
 }
 
 /// Reads one page of an export from `shard`. If there are more rows, the page refers to the pinned view `held`. If
-/// `time`, the shard time in that view, is given, the page includes the remaining TTLs.
+/// `time`, the time on the shard's TTL clock in that view, is given, the page includes the remaining TTLs.
 pub fn read_export_page(
     shard: &ShardView,
     from: &Bytes,
@@ -164,8 +166,8 @@ pub fn response_bytes(reply: &DataReply) -> u64 {
             | OpResult::Range(RangeReply::Part { rows, .. })
             | OpResult::Exported(Exported { rows, .. }),
         ) => rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum(),
-        DataReply::Done(OpResult::Txn(TxnReply::Observed(seen))) => {
-            seen.iter().filter_map(|seen| Some(seen.found.as_ref()?.value.len() as u64)).sum()
+        DataReply::Done(OpResult::Txn(TxnReply::Observed(observed))) => {
+            observed.iter().filter_map(|observed| Some(observed.found.as_ref()?.value.len() as u64)).sum()
         }
         DataReply::Done(OpResult::Range(RangeReply::Listed { rows, .. })) => {
             rows.iter().map(|(key, found)| (key.len() + found.value.len()) as u64).sum()

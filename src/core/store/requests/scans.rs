@@ -1,8 +1,8 @@
-//! Hands long scans to the node, which reads them outside the store's turns. The read index is already confirmed and
-//! views are immutable, so any thread reads the same page.
+//! Hands long scans to the node, which reads them outside the store's ready cycles. The read index is already confirmed
+//! and views are immutable, so any thread reads the same page.
 //!
 //! Invariant: a detached scan returns only a page that needs nothing but the view. A scan that finds a lock, an expired
-//! key or corruption goes back to the store as a new request, and is then read in a turn (check L).
+//! key or corruption goes back to the store as a new request, and is then read in a ready cycle (check L).
 
 use super::{
     read::{ReadTimes, SCAN_BYTES_MAX, page_limits},
@@ -21,10 +21,10 @@ use crate::{
 /// The minimum row limit at which a scan is *detached*: handed to the node, to be read outside the store's loop.
 /// Reading a smaller page costs less than handing it to another task.
 const DETACH_ROWS_MIN: Threshold<u32> = threshold!("detached-scan-rows", 16);
-/// The maximum number of memtable layers at which scans are still detached. While any view is held, each commit adds a
-/// layer, and every read searches all layers. Above this limit the store runs scans itself, so that views are released
-/// and the layers can be merged.
-const LAYERS_MAX: usize = 8;
+/// The maximum number of memtable layers at which scans are still handed to the node to run outside the store's loop.
+/// While any view is held, each commit adds a layer, and every read searches all layers. Above this limit the store
+/// runs scans itself, so that views are released and the layers can be merged.
+const MEMTABLE_LAYERS_MAX: usize = 8;
 
 impl DetachedScan {
     /// Returns the maximum size of a page in bytes, excluding its last row.
@@ -33,7 +33,7 @@ impl DetachedScan {
     }
 
     /// Reads the scan's page from its view.
-    pub fn read(&self, patience: BlockingMode) -> ScanResult {
+    pub fn read(&self, blocking_mode: BlockingMode) -> ScanResult {
         let Op::Scan { range, rows_max, bytes_max, detail, order, is_part } = &self.request.op else {
             unreachable!("only scans are detached")
         };
@@ -41,7 +41,7 @@ impl DetachedScan {
         let rows = ShardView::new(&self.view, self.request.shard);
         let since = ReadStart { expiry_cutoff: self.expiry_cutoff, waited_for: None };
         match catch_panic(|| {
-            patience.run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time), *is_part))
+            blocking_mode.run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time), *is_part))
         }) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
             Ok(Err(EngineError::NotCached(_))) => ScanResult::Cold,
@@ -84,7 +84,7 @@ impl Store {
         let Some(shard) = request.map(|request| request.shard).filter(|_| self.jobs.readers.is_enabled()) else {
             return Ok(None);
         };
-        let Some(group) = self.replicas.group(shard).filter(|_| rows.view.layer_count() <= LAYERS_MAX) else {
+        let Some(group) = self.replicas.group(shard).filter(|_| rows.view.layer_count() <= MEMTABLE_LAYERS_MAX) else {
             return Ok(None);
         };
         let Some(epoch) = self.replicas.descriptor(shard).map(|here| here.epoch) else { return Ok(None) };
@@ -95,7 +95,7 @@ impl Store {
         }
         probe!(Reads, "a scan is read beside the turns of its store");
         let PendingDataRequest { ticket, op, deadline, .. } =
-            self.cx.waiting.remove(token).expect("looked at just now");
+            self.cx.waiting.remove(token).expect("scan is pending");
         let request = DataRequest::new(shard, epoch, deadline.since(self.cx.now), op);
         let scan = DetachedScan {
             ticket,
@@ -107,7 +107,8 @@ impl Store {
         Ok(Some(Send::Scan(Box::new(scan))))
     }
 
-    /// Restarts a detached scan that could not complete its page from the view alone.
+    /// Restarts a scan that the node ran outside the store's loop, and handed back because it hit a lock, an expired
+    /// key or corruption.
     pub(in crate::store) fn rescan(
         &mut self,
         ticket: Ticket,

@@ -25,12 +25,13 @@ use crate::{
 };
 
 /// A write is throttled for at most its timeout divided by this.
-const TIMEOUT_DIVISOR: u32 = 4;
-/// The maximum bytes of throttled writes released in one turn, plus one write. Releasing all of them together could
-/// fill the WAL.
-const RELEASE_BYTES: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
-/// The bytes of throttled raft appends released in one turn are limited to [`RELEASE_BYTES`] divided by this. The limit
-/// is lower because appends are not bounded by the clients' requests in flight, and are written a second time as rows.
+const THROTTLE_TIMEOUT_DIVISOR: u32 = 4;
+/// The maximum bytes of throttled writes released in one ready cycle, plus one write. Releasing all of them together
+/// could fill the WAL.
+const RELEASE_BYTES_MAX: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
+/// The bytes of throttled raft appends released in one ready cycle are limited to [`RELEASE_BYTES_MAX`] divided by
+/// this. The limit is lower because appends are not bounded by the clients' requests in flight, and because their data
+/// is written a second time when the entries are applied.
 const APPEND_RELEASE_DIVISOR: usize = 8;
 
 /// The writes and raft appends that are delayed until the engine's flush catches up.
@@ -60,7 +61,7 @@ impl Store {
         epoch_version: u64,
     ) -> Option<PendingDataRequest> {
         let must_wait = (self.disk.throttle.lag >= FlushLag::Late || !self.disk.throttle.writes.is_empty())
-            && begins_write(&request.op)
+            && is_throttleable_write(&request.op)
             && self.replicas.group(request.shard).is_some_and(Group::is_leader)
             && check_load(&request.op, &self.cx.waiting, &self.cx.config).is_ok();
         if !must_wait {
@@ -90,9 +91,9 @@ impl Store {
         }
     }
 
-    /// Delays the prefetch for a follower's next entries if the flush is overdue, and returns whether it did. A
-    /// follower may have deferred megabytes of entries that need uncached rows, and these have bypassed the append
-    /// throttle.
+    /// Delays the prefetch for a follower's next entries while the memtable flush is far behind, and returns whether it
+    /// did. A follower may have megabytes of committed entries that wait for uncached rows. They are already in its
+    /// log, so throttling appends would not stop them from filling the memtable.
     pub(in crate::store) fn throttle_cold_entries(&mut self, shard: ShardId) -> bool {
         let must_wait =
             self.disk.throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::is_leader);
@@ -102,12 +103,12 @@ impl Store {
         must_wait
     }
 
-    fn release_followers(&mut self, now: Instant) {
+    fn release_follower_work(&mut self, now: Instant) {
         while let Some(shard) = self.disk.throttle.delayed_prefetches.pop_first() {
             self.retry_entries(shard, PrefetchOutcome::NotStarted);
         }
         let mut bytes = 0;
-        while bytes <= RELEASE_BYTES.get() / APPEND_RELEASE_DIVISOR
+        while bytes <= RELEASE_BYTES_MAX.get() / APPEND_RELEASE_DIVISOR
             && let Some(append) = self.disk.throttle.appends.pop_front()
         {
             self.cx.now = now;
@@ -131,28 +132,28 @@ impl Store {
         self.disk.throttle.lag = lag;
         planted!(OutrunFlush, self.disk.throttle.lag = FlushLag::None);
         if self.disk.throttle.lag < FlushLag::Overdue {
-            self.release_followers(now);
+            self.release_follower_work(now);
         }
-        let is_on = lag >= FlushLag::Late;
+        let is_throttling = lag >= FlushLag::Late;
         let is_due = |write: &PendingDataRequest| {
-            !is_on
-                || now.since(write.accepted_at) >= write.deadline.since(write.accepted_at) / TIMEOUT_DIVISOR
+            !is_throttling
+                || now.since(write.accepted_at) >= write.deadline.since(write.accepted_at) / THROTTLE_TIMEOUT_DIVISOR
                 || !self.replicas.group(write.shard).is_some_and(Group::is_leader)
         };
         let mut bytes = 0;
-        let goes_on = |(write, _): &mut (PendingDataRequest, u64)| {
-            let goes_on = bytes < RELEASE_BYTES.get() && is_due(write);
-            bytes += if goes_on { write.op.bytes() } else { 0 };
-            goes_on
+        let should_release = |(write, _): &mut (PendingDataRequest, u64)| {
+            let should_release = bytes < RELEASE_BYTES_MAX.get() && is_due(write);
+            bytes += if should_release { write.op.bytes() } else { 0 };
+            should_release
         };
-        let due: Vec<_> = self.disk.throttle.writes.extract_if(.., goes_on).collect();
-        probe!(Overload, is_on && !due.is_empty(), "a write goes on although the flush is still late");
+        let released: Vec<_> = self.disk.throttle.writes.extract_if(.., should_release).collect();
+        probe!(Overload, is_throttling && !released.is_empty(), "a write goes on although the flush is still late");
         invariant!(
-            !due.is_empty() || self.disk.throttle.writes().all(|write| is_on && now < write.deadline),
+            !released.is_empty() || self.disk.throttle.writes().all(|write| is_throttling && now < write.deadline),
             "a write is throttled without need, or until its deadline"
         );
-        let count = due.len();
-        for (write, epoch_version) in due {
+        let count = released.len();
+        for (write, epoch_version) in released {
             self.cx.now = now;
             self.cx.waiting.unpark(&write);
             self.begin_or_refuse(write, epoch_version);
@@ -165,7 +166,7 @@ fn bytes_of(append: &RaftMessage) -> usize {
     size_of::<RaftMessage>() + append.message.len()
 }
 
-fn begins_write(op: &Op) -> bool {
+fn is_throttleable_write(op: &Op) -> bool {
     matches!(op, Op::Write(_))
         || matches!(op, Op::Txn(op) if op.may_grow() && (op.is_swap() || !matches!(**op, TxnOp::Commit(..))))
 }
@@ -179,12 +180,12 @@ mod tests {
     };
 
     #[test]
-    fn a_program_does_not_wait_while_its_other_keys_are_locked() {
+    fn commit_holding_locks_is_not_throttled() {
         let put = Step::Write("key".into(), Edit::Put("value".into()), Ttl::Millis(5));
         let program = Program { then: vec![put], ..Program::default() };
         let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
         let commit = |locked| TxnOp::Commit(LockOwner { id, primary: "anchor".into() }, program.clone(), locked);
-        let seen = ObservedKey {
+        let observed = ObservedKey {
             found: None,
             expires_at_ms: None,
             revision: 1,
@@ -192,7 +193,7 @@ mod tests {
             is_in_doubt: false,
             unix_time: None,
         };
-        let ops = [TxnOp::Run(program.clone(), None), commit(Vec::new()), commit(vec![("other".into(), seen)])];
-        assert_eq!(ops.map(|op| begins_write(&Op::Txn(op.into()))), [true, true, false]);
+        let ops = [TxnOp::Run(program.clone(), None), commit(Vec::new()), commit(vec![("other".into(), observed)])];
+        assert_eq!(ops.map(|op| is_throttleable_write(&Op::Txn(op.into()))), [true, true, false]);
     }
 }

@@ -32,7 +32,8 @@ pub enum WaitState {
     DequeuedFrom(Bytes),
     /// A read that has waited for this transaction. Any other lock on the key was taken after the read began.
     WaitedFor(TxnId),
-    /// A [detached scan](super::scans) that was handed back to the store, and has not waited for a lock.
+    /// A [scan that ran outside the store's loop](super::scans) and was handed back to the store, and has not waited
+    /// for a lock.
     Rescan,
     /// A local read, which needs no read index and has not waited. If it finds a lock, it continues as an ordinary
     /// read.
@@ -49,13 +50,13 @@ pub struct PendingDataRequests {
     by_token: BTreeMap<u64, PendingDataRequest>,
     by_shard: BTreeMap<ShardId, usize>,
     bytes: usize,
-    /// The number of requests that are parked elsewhere, for a lock, a consistent snapshot or a flush. `bytes` includes
-    /// them.
+    /// The number of requests that wait outside raft, in the queues for a lock, a consistent snapshot or a flush.
+    /// `bytes` includes them.
     parked: usize,
-    /// The leader's shard time that arrived with the read index of each follower read, by token.
+    /// The time on the leader's TTL clock that arrived with the read index of each follower read, by token.
     leader_times: BTreeMap<u64, u64>,
     /// The number of prefetches started for each read, by token.
-    prefetched: BTreeMap<u64, u8>,
+    prefetch_counts: BTreeMap<u64, u8>,
 }
 
 impl PendingDataRequests {
@@ -63,7 +64,7 @@ impl PendingDataRequests {
         self.by_token.len() + self.parked
     }
 
-    /// Counts a request that is parked elsewhere towards the load limits, until [`Self::unpark`].
+    /// Counts a request that waits outside raft, such as for a lock, towards the load limits, until [`Self::unpark`].
     pub fn park(&mut self, request: &PendingDataRequest) {
         (self.parked, self.bytes) = (self.parked + 1, self.bytes + write_bytes(&request.op));
     }
@@ -92,22 +93,23 @@ impl PendingDataRequests {
         self.by_token.values().filter(move |waiting| waiting.shard == shard).map(|waiting| &waiting.op)
     }
 
-    /// Returns the requests that wait for a result from a raft group, which excludes parked ones.
+    /// Returns the requests that wait for a result from a raft group, but not those that wait for a lock, a consistent
+    /// snapshot or a flush.
     pub fn in_raft_groups(&self) -> impl Iterator<Item = &PendingDataRequest> {
         self.by_token.values()
     }
 
-    /// Asserts that the counters match the tracked requests, and the requests in `aside`, which are parked elsewhere.
-    pub fn check(&self, aside: Vec<&PendingDataRequest>) {
-        invariant!(aside.len() == self.parked, "{} requests wait aside, and {} are counted", aside.len(), self.parked);
-        let bytes: usize = self.in_raft_groups().chain(aside).map(|request| write_bytes(&request.op)).sum();
-        invariant!(bytes == self.bytes, "{bytes} bytes of writes wait, and {} are counted", self.bytes);
+    /// Asserts that the counters match the tracked requests, and the `parked` requests, which wait outside raft.
+    pub fn check(&self, parked: Vec<&PendingDataRequest>) {
+        invariant!(parked.len() == self.parked, "{} requests are parked, but the counter says {}", parked.len(), self.parked);
+        let bytes: usize = self.in_raft_groups().chain(parked).map(|request| write_bytes(&request.op)).sum();
+        invariant!(bytes == self.bytes, "{bytes} bytes of writes are pending, but the counter says {}", self.bytes);
         let mut by_shard = BTreeMap::new();
         self.in_raft_groups().for_each(|request| *by_shard.entry(request.shard).or_default() += 1);
-        invariant!(by_shard == self.by_shard, "{by_shard:?} requests wait, and {:?} are counted", self.by_shard);
+        invariant!(by_shard == self.by_shard, "{by_shard:?} requests are pending, but the counters say {:?}", self.by_shard);
         invariant!(
-            self.leader_times.keys().chain(self.prefetched.keys()).all(|token| self.by_token.contains_key(token)),
-            "a time or a prefetch is kept for a read that was answered"
+            self.leader_times.keys().chain(self.prefetch_counts.keys()).all(|token| self.by_token.contains_key(token)),
+            "leader time or prefetch count outlived its read"
         );
     }
 
@@ -126,19 +128,19 @@ impl PendingDataRequests {
     }
 
     pub fn record_prefetch(&mut self, token: u64) {
-        *self.prefetched.entry(token).or_default() += 1;
+        *self.prefetch_counts.entry(token).or_default() += 1;
     }
 
     #[inline]
     pub fn prefetches(&self, token: u64) -> u8 {
-        self.prefetched.get(&token).copied().unwrap_or(0)
+        self.prefetch_counts.get(&token).copied().unwrap_or(0)
     }
 
     pub fn insert(&mut self, token: u64, waiting: PendingDataRequest) {
         self.bytes += write_bytes(&waiting.op);
         *self.by_shard.entry(waiting.shard).or_default() += 1;
         let before = self.by_token.insert(token, waiting);
-        assert!(before.is_none(), "a token is used once");
+        assert!(before.is_none(), "duplicate request token");
     }
 
     pub fn remove(&mut self, token: u64) -> Option<PendingDataRequest> {
@@ -146,13 +148,13 @@ impl PendingDataRequests {
         if !self.leader_times.is_empty() {
             self.leader_times.remove(&token);
         }
-        if !self.prefetched.is_empty() {
-            self.prefetched.remove(&token);
+        if !self.prefetch_counts.is_empty() {
+            self.prefetch_counts.remove(&token);
         }
         self.bytes -= write_bytes(&waiting.op);
-        let left = self.by_shard.get_mut(&waiting.shard).expect("it was counted");
-        *left -= 1;
-        if *left == 0 {
+        let count = self.by_shard.get_mut(&waiting.shard).expect("shard has a request count");
+        *count -= 1;
+        if *count == 0 {
             self.by_shard.remove(&waiting.shard);
         }
         Some(waiting)

@@ -83,30 +83,30 @@ impl Store {
         }
     }
 
-    /// Writes as many received snapshot chunks as the turn's budget allows, and starts installing each snapshot that is
-    /// complete.
+    /// Writes as many received snapshot chunks as the ready cycle's budget allows, and starts installing each snapshot
+    /// that is complete.
     pub(in crate::store) fn stage_incoming_snapshots(&mut self, batch: &mut Batch) -> Result<SyncMode, EngineError> {
-        let mut commit = SyncMode::Deferred;
+        let mut sync_mode = SyncMode::Deferred;
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         for shard in self.jobs.incoming_snapshots.shards_with_ready_chunks() {
             match self.jobs.incoming_snapshots.stage_chunks(shard, batch, &mut budget, &self.replicas, &mut self.cx) {
                 Ok(Some(complete)) => {
                     let has_begun = self.check_and_install(complete, batch)?;
                     if has_begun {
-                        commit = SyncMode::Blocking;
+                        sync_mode = SyncMode::Blocking;
                     }
                 }
                 Ok(None) => {}
-                Err(why) => self.quarantine(shard, why),
+                Err(reason) => self.quarantine(shard, reason),
             }
         }
         if self.jobs.incoming_snapshots.has_stale_rows() {
             let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
-            self.jobs.readers.try_background_work(BackgroundWork::StaleStages, rows, || {
-                self.jobs.incoming_snapshots.sweep_stages(batch, &mut budget)
+            self.jobs.readers.try_background_work(BackgroundWork::StaleStagedRows, rows, || {
+                self.jobs.incoming_snapshots.delete_stale_staged_rows(batch, &mut budget)
             })?;
         }
-        Ok(commit)
+        Ok(sync_mode)
     }
 
     /// Resumes the snapshot installations that are recorded on disk, except for replicas that could not be opened.
@@ -141,7 +141,7 @@ impl Store {
     /// installation started.
     fn check_and_install(&mut self, incoming: IncomingSnapshot, batch: &mut Batch) -> Result<bool, EngineError> {
         let shard = incoming.header.shard;
-        let range = incoming.header.range.clone().expect("a snapshot is received under its range");
+        let range = incoming.header.range.clone().expect("snapshot header has a range");
         let may_install = is_intact(&incoming, batch.view())?
             && self.cx.keys.orphaned_ranges.are_superseded_by(&range, incoming.header.epoch)
             && self.with_group(shard, |group| group.check_snapshot(&incoming.header)) == Some(SnapshotVerdict::Needed)
@@ -181,25 +181,25 @@ impl Store {
     /// Preserves the rows outside `range` that the replica of `shard` loses by installing a snapshot from after a
     /// split. The snapshot contains no copy of those rows.
     fn keep_split_off_rows(&mut self, shard: ShardId, range: &KeyRange, batch: &mut Batch) {
-        // Defer the deletion of these rows. If the shard already has rows whose deletion is deferred, the same sweep of
-        // unowned keys covers both, and has to start over.
+        // Defer the deletion of the split-off rows to a later sweep of all keys without an owner. If such a sweep is
+        // already in progress for this shard, it restarts, so that it covers these rows too.
         probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
         self.cx.keys.garbage.add_with_grace_period(shard, self.cx.config.group.election_ticks as u64, batch);
         planted!(SweepSkippedHalf, return);
-        let group = self.replicas.group(shard).expect("it has just judged the snapshot");
+        let group = self.replicas.group(shard).expect("replica is open after checking the snapshot");
         let rows = OrphanedRange::new(group, group.machine().expect("only a replica with data skips a split"));
         self.keep_as_orphaned(&rows, Some(range), batch);
     }
 
-    /// Continues all snapshot installations. Passes those whose rows are all in place to raft in this turn, and returns
-    /// them.
+    /// Continues all snapshot installations. Passes those whose rows are all in place to raft in this ready cycle, and
+    /// returns them.
     pub(in crate::store) fn advance_installations(
         &mut self,
         batch: &mut Batch,
     ) -> Result<Vec<Installing>, EngineError> {
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         let mut in_place = Vec::new();
-        let mut broken = Vec::new();
+        let mut failed = Vec::new();
         for shard in self.replicas.in_state(StateKind::Installing).clone() {
             if budget.is_exhausted() {
                 break;
@@ -210,25 +210,25 @@ impl Store {
             match self.jobs.readers.try_background_work(BackgroundWork::Installations, rows, work)? {
                 Some(Ok(true)) => in_place.push(shard),
                 Some(Ok(false)) | None => {}
-                Some(Err(why)) => broken.push((shard, why)),
+                Some(Err(reason)) => failed.push((shard, reason)),
             }
         }
-        self.quarantine_all(broken);
+        self.quarantine_all(failed);
         let installed: Vec<_> = in_place.into_iter().map(|shard| self.finish_install(shard)).collect();
         for installing in &installed {
-            let head = installing.header.clone();
-            let shard = head.shard;
-            self.with_group(shard, |group| group.step_installed_snapshot(head));
+            let header = installing.header.clone();
+            let shard = header.shard;
+            self.with_group(shard, |group| group.step_installed_snapshot(header));
             self.mark_dirty(shard);
         }
         Ok(installed)
     }
 
-    /// Completes the installations whose snapshots raft accepted in this turn: releases the reservations, since the
-    /// replicas now hold the keys, and acknowledges the snapshots.
+    /// Completes the installations whose snapshots raft accepted in this ready cycle: releases the reservations, since
+    /// the replicas now hold the keys, and acknowledges the snapshots.
     ///
-    /// A replica that was quarantined in that step has the new rows but its old metadata. Its record in
-    /// `Table::Install` is kept, so that the installation resumes when the replica is reopened.
+    /// A replica that was quarantined while raft processed the snapshot has the new rows but its old metadata. Its
+    /// record in `Table::Install` is kept, so that the installation resumes when the replica is reopened.
     pub(in crate::store) fn acknowledge_installed(&mut self, installed: Vec<Installing>, batch: &mut Batch) {
         for Installing { header, id, stage_id, .. } in installed {
             if let Some(quarantined) = self.replicas.quarantined_mut(header.shard) {

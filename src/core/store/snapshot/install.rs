@@ -62,16 +62,16 @@ impl Installing {
 
     /// Moves staged rows into the data table, as many as `budget` allows. Returns true once none are left.
     fn move_staged_rows(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
-        assert!(self.is_cleared, "rows of a snapshot are moved before the old ones are gone");
+        assert!(self.is_cleared, "moving snapshot rows before the old rows are deleted");
         let first = stage_key(self.stage_id, &[]);
         let end = stage_key(self.stage_id + 1, &[]);
-        let range = self.header.range.as_ref().expect("a snapshot is received under its range");
+        let range = self.header.range.as_ref().expect("snapshot header has a range");
         let staged = batch.scan(Table::Stage, self.next_key.as_ref().unwrap_or(&first), &end)?;
         let (rows, rest) = read_within_budget(staged, Bytes::len, budget)?;
         for (staged, value) in rows {
             let key = staged[first.len()..].to_vec();
             if !range.contains(&key) {
-                return Err(EngineError::CorruptRow(format!("{}: a snapshot holds a foreign key", self.header.shard)));
+                return Err(EngineError::CorruptRow(format!("{}: snapshot contains a key outside its range", self.header.shard)));
             }
             batch.put(Table::Data, key, value);
             batch.delete(Table::Stage, staged);
@@ -82,29 +82,30 @@ impl Installing {
 }
 
 /// Returns whether the replica's range extends beyond the snapshot's, because the replica never applied a split.
-pub fn skips_split(head: &RaftMessage, replicas: &Replicas) -> bool {
-    head.range.as_ref().zip(replicas.descriptor(head.shard)).is_some_and(|(new, old)| !new.covers(&old.range))
+pub fn skips_split(header: &RaftMessage, replicas: &Replicas) -> bool {
+    header.range.as_ref().zip(replicas.descriptor(header.shard)).is_some_and(|(new, old)| !new.covers(&old.range))
 }
 
 /// Returns the ranges to clear before installing a snapshot: the snapshot's range, and the replica's old range. The old
-/// range is omitted if the replica has skipped a split, and the deletion of the split-off rows is deferred.
-pub fn ranges_to_clear(head: &RaftMessage, replicas: &Replicas, garbage: &Garbage) -> Vec<KeyRange> {
-    let old = replicas.descriptor(head.shard).filter(|_| !garbage.has_deferred_rows(head.shard));
-    head.range.iter().chain(old.map(|old| &old.range)).cloned().collect()
+/// range is omitted if the snapshot is from after a split that the replica never applied, because the split-off rows
+/// are deleted later.
+pub fn ranges_to_clear(header: &RaftMessage, replicas: &Replicas, garbage: &Garbage) -> Vec<KeyRange> {
+    let old = replicas.descriptor(header.shard).filter(|_| !garbage.has_deferred_rows(header.shard));
+    header.range.iter().chain(old.map(|old| &old.range)).cloned().collect()
 }
 
 /// Returns whether the staged rows match the sender's stats, and the snapshot's shard and range match its header.
 pub fn is_intact(incoming: &IncomingSnapshot, view: &View) -> Result<bool, EngineError> {
-    let head = &incoming.header;
+    let header = &incoming.header;
     let shard = incoming.header.shard;
-    let senders_machine = catch_replica_fault(|| Group::<KvMachine>::snapshot_machine(head, view))?;
+    let senders_machine = catch_replica_fault(|| Group::<KvMachine>::snapshot_machine(header, view))?;
     let is_same = |machine: &KvMachine| {
         let Shard { id, range, .. } = machine.shard();
-        machine.stats() == incoming.stats && *id == shard && Some(range) == head.range.as_ref()
+        machine.stats() == incoming.stats && *id == shard && Some(range) == header.range.as_ref()
     };
     if !senders_machine.as_ref().is_ok_and(is_same) {
         let error = senders_machine.err();
-        log::error!(%shard, error, "the rows of a snapshot do not match its sender's sums");
+        log::error!(%shard, error, "rejected a snapshot: its rows do not match the sender's checksum");
         return Ok(false);
     }
     Ok(true)

@@ -6,7 +6,7 @@
 //! Invariants:
 //! - the keys of a snapshot are reserved from its first chunk on, so that no other replica takes them (asserted);
 //! - a chunk is acknowledged once it is durable. Chunks are staged in order, and a limited number of out-of-order
-//!   chunks are buffered (asserted, test `chunks_wait_in_whatever_order_they_come_and_memory_is_bounded`);
+//!   chunks are buffered (asserted, test `buffers_out_of_order_chunks_up_to_limit`);
 //! - a restart discards a partial snapshot: its rows are deleted incrementally, and the sender starts over (story
 //!   `a_receiver_that_restarts_begins_anew`).
 
@@ -87,12 +87,12 @@ impl IncomingSnapshot {
     }
 }
 
-fn term(head: &RaftMessage) -> u64 {
-    Message::parse_from_bytes(&head.message).map_or(0, |message| message.term)
+fn term(header: &RaftMessage) -> u64 {
+    Message::parse_from_bytes(&header.message).map_or(0, |message| message.term)
 }
 
-pub fn ack(head: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
-    Send::ChunkAck { to: head.from.store, ack: SnapshotAck { shard: head.shard, replica: head.to, id, state } }
+pub fn ack(header: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
+    Send::ChunkAck { to: header.from.store, ack: SnapshotAck { shard: header.shard, replica: header.to, id, state } }
 }
 
 /// Acknowledges or rejects `chunk` with `state`, without waiting for the batch to commit.
@@ -128,9 +128,9 @@ impl IncomingSnapshots {
 
     /// Returns the shards whose incoming snapshots overlap `right`, and have no newer epoch version than it.
     pub fn older_overlapping(&self, right: &Shard) -> Vec<ShardId> {
-        let is_older = |head: &RaftMessage| {
-            let is_within = head.range.as_ref().is_some_and(|range| range.overlaps(&right.range));
-            is_within && head.epoch.version <= right.epoch.version
+        let is_older = |header: &RaftMessage| {
+            let is_within = header.range.as_ref().is_some_and(|range| range.overlaps(&right.range));
+            is_within && header.epoch.version <= right.epoch.version
         };
         self.by_shard.iter().filter(|(_, incoming)| is_older(&incoming.header)).map(|(shard, _)| *shard).collect()
     }
@@ -145,7 +145,7 @@ impl IncomingSnapshots {
             let (key, _) = row?;
             let number = key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
             snapshots.last_stage_id =
-                number.ok_or_else(|| EngineError::CorruptRow(format!("the row {key:?} of the stages")))?;
+                number.ok_or_else(|| EngineError::CorruptRow(format!("invalid key {key:?} in the snapshot staging table")))?;
             if !installing.contains(&snapshots.last_stage_id) {
                 probe!(Snapshots, "a start finds rows of a snapshot that was arriving");
                 snapshots.discard(snapshots.last_stage_id);
@@ -160,7 +160,7 @@ impl IncomingSnapshots {
         self.by_shard.values().any(IncomingSnapshot::has_next)
     }
 
-    /// Returns whether [`Self::sweep_stages`] has rows to delete.
+    /// Returns whether [`Self::delete_stale_staged_rows`] has rows to delete.
     pub fn has_stale_rows(&self) -> bool {
         !self.stale_stages.is_empty()
     }
@@ -226,7 +226,7 @@ impl IncomingSnapshots {
             idle_ticks: 0,
             largest_chunk_bytes: 0,
         };
-        assert!(!self.stale_stages.contains_key(&incoming.stage_id), "{shard}: its new stage is being removed");
+        assert!(!self.stale_stages.contains_key(&incoming.stage_id), "{shard}: new staging id is scheduled for deletion");
         self.by_shard.insert(shard, incoming);
         Ok(())
     }
@@ -260,7 +260,7 @@ impl IncomingSnapshots {
         for (shard, incoming) in &mut self.by_shard {
             incoming.idle_ticks += 1;
             let transfer_ticks =
-                config.group.election_ticks as u64 * (incoming.largest_chunk_bytes / super::send::SLOWEST_LINK_WINDOW);
+                config.group.election_ticks as u64 * (incoming.largest_chunk_bytes / super::send::SLOWEST_LINK_BYTES_PER_TIMEOUT);
             if incoming.idle_ticks > timeout + transfer_ticks {
                 silent.push(*shard);
             }
@@ -288,11 +288,11 @@ impl IncomingSnapshots {
     ) -> Result<Option<IncomingSnapshot>, String> {
         while !budget.is_exhausted() {
             self.last_served = shard;
-            let incoming = self.by_shard.get_mut(&shard).expect("listed by the caller");
+            let incoming = self.by_shard.get_mut(&shard).expect("incoming snapshot exists");
             let Some(chunk) = incoming.buffered.remove(&incoming.next_chunk) else { break };
             invariant!(
                 chunk.number == incoming.next_chunk && incoming.is_same_snapshot(&chunk),
-                "{shard}: a wrong chunk is staged"
+                "{shard}: staged a chunk out of order or from another snapshot"
             );
             invariant!(
                 cx.keys.reserved().any(|own| own == shard),
@@ -300,7 +300,7 @@ impl IncomingSnapshots {
             );
             let has_data = replicas.descriptor(shard).is_some();
             if let Err(error) = catch_panic(|| stage(incoming, &chunk, has_data, batch, budget))? {
-                log::warn!(%shard, %error, "a snapshot is given up");
+                log::warn!(%shard, %error, "aborted an incoming snapshot");
                 self.abort(shard, &mut cx.keys);
                 cx.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Refused));
                 break;
@@ -319,7 +319,7 @@ impl IncomingSnapshots {
     }
 
     /// Deletes the staged rows of aborted snapshots, as many as `budget` allows.
-    pub fn sweep_stages(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
+    pub fn delete_stale_staged_rows(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
         while let Some(mut stage) = self.stale_stages.first_entry().filter(|_| !budget.is_exhausted()) {
             match delete_within_budget(Table::Stage, stage.get(), &stage_key(stage.key() + 1, &[]), batch, budget)? {
                 Some(next) => drop(stage.insert(next)),
@@ -338,7 +338,7 @@ fn stage(
     budget: &mut Budget,
 ) -> Result<(), EngineError> {
     let shard = incoming.header.shard;
-    let range = incoming.header.range.as_ref().expect("a snapshot is received under its range");
+    let range = incoming.header.range.as_ref().expect("snapshot header has a range");
     // Write in place only if the range is empty. Unowned rows there may be in their grace period or belong to a
     // quarantined replica, and must stay until the installation. The check costs one lookup per snapshot.
     let is_empty =
@@ -356,7 +356,7 @@ fn stage(
         } else if range.contains(&key) {
             batch.put(Table::Data, key, value);
         } else {
-            return Err(EngineError::CorruptRow(format!("{shard}: a snapshot holds a foreign key")));
+            return Err(EngineError::CorruptRow(format!("{shard}: snapshot contains a key outside its range")));
         }
     }
     incoming.next_chunk = chunk.number + 1;
@@ -370,7 +370,7 @@ mod tests {
 
     const ID: SnapshotId = SnapshotId { incarnation: Incarnation(1), number: 1 };
 
-    fn head() -> RaftMessage {
+    fn header() -> RaftMessage {
         let peer = |replica| Peer { replica: ReplicaId(replica), store: StoreId(replica), role: PeerRole::Voter };
         let shard = ShardId(7);
         let epoch = Epoch::NONE;
@@ -386,11 +386,11 @@ mod tests {
     }
 
     #[test]
-    fn chunks_wait_in_whatever_order_they_come_and_memory_is_bounded() {
+    fn buffers_out_of_order_chunks_up_to_limit() {
         let buffered = BTreeMap::new();
         let stats = ShardStats::default();
         let mut incoming = IncomingSnapshot {
-            header: head(),
+            header: header(),
             id: ID,
             term: 5,
             stage_id: 1,
@@ -402,11 +402,11 @@ mod tests {
             largest_chunk_bytes: 0,
         };
         for number in (11..4 * BUFFERED_CHUNKS_MAX.get()).rev().chain(0..10) {
-            incoming.buffer_chunk(SnapshotChunk::new(ID, number, false, head(), &[]));
+            incoming.buffer_chunk(SnapshotChunk::new(ID, number, false, header(), &[]));
         }
         assert!(incoming.buffered.keys().copied().eq(11..10 + BUFFERED_CHUNKS_MAX.get()));
         assert!(!incoming.has_next() && incoming.idle_ticks == 0);
-        incoming.buffer_chunk(SnapshotChunk::new(ID, 10, false, head(), &[]));
+        incoming.buffer_chunk(SnapshotChunk::new(ID, 10, false, header(), &[]));
         assert!(incoming.has_next() && incoming.buffered.len() == BUFFERED_CHUNKS_MAX.get() as usize);
     }
 }

@@ -1,5 +1,5 @@
-//! Outgoing raft snapshots. When a leader starts a snapshot, the store pins the view of that turn, and reads the rows
-//! from it chunk by chunk as the receiver acknowledges them.
+//! Outgoing raft snapshots. When a leader starts a snapshot, the store pins the view of that ready cycle, and reads the
+//! rows from it chunk by chunk as the receiver acknowledges them.
 //!
 //! Invariants:
 //! - all chunks of a snapshot come from one view, which matches the snapshot's index (story
@@ -39,7 +39,7 @@ const REPAIR_WAIT_TICKS: u64 = 3;
 /// Chunks are sized so that this many fit into the flow control window of the receiving store.
 const CHUNKS_PER_WINDOW: u64 = 4;
 /// The bytes that even the slowest link is assumed to carry within one election timeout.
-pub(super) const SLOWEST_LINK_WINDOW: u64 = 128 << 10;
+pub(super) const SLOWEST_LINK_BYTES_PER_TIMEOUT: u64 = 128 << 10;
 
 /// The state of one outgoing snapshot.
 struct OutgoingSnapshot {
@@ -56,7 +56,7 @@ struct OutgoingSnapshot {
     /// The flow control window of the receiving store in bytes, as of the last tick.
     window: u64,
     /// The number of chunks that the receiver has acknowledged.
-    acknowledged: u32,
+    acked_chunks: u32,
     /// The number of the next chunk to send.
     next: u32,
     /// The total number of chunks, known once the last one has been read.
@@ -79,11 +79,11 @@ enum ChunkReadState {
 
 impl OutgoingSnapshot {
     fn chunks_in_flight(&self) -> u32 {
-        self.next - self.acknowledged
+        self.next - self.acked_chunks
     }
 
     fn bytes_in_flight(&self) -> u64 {
-        self.chunk_sizes.range(self.acknowledged..self.next).map(|(_, (_, bytes))| bytes).sum()
+        self.chunk_sizes.range(self.acked_chunks..self.next).map(|(_, (_, bytes))| bytes).sum()
     }
 
     /// Returns the size limit for the next chunk, at most `maximum` bytes. A resent chunk reuses its original limit.
@@ -97,7 +97,7 @@ impl OutgoingSnapshot {
     /// acknowledged, and while the receiver is unresponsive, because a receiver rejects a snapshot whose first chunk it
     /// lacks.
     fn may_send(&self, maximum: u32) -> bool {
-        let window = if self.is_stalled || self.acknowledged == 0 { 1 } else { maximum.div_ceil(2) };
+        let window = if self.is_stalled || self.acked_chunks == 0 { 1 } else { maximum.div_ceil(2) };
         self.has_next() && self.chunks_in_flight() < window
     }
 
@@ -117,15 +117,15 @@ impl OutgoingSnapshot {
     }
 
     /// Rewinds to the first unacknowledged chunk. If all chunks are acknowledged but the installation is not, resends
-    /// the last chunk to poll the receiver.
+    /// the last chunk, which makes the receiver report its progress.
     fn resend(&mut self) {
         self.is_stalled = true;
         self.view.mark_used();
-        self.next = self.acknowledged;
+        self.next = self.acked_chunks;
         if Some(self.next) == self.chunk_count {
             probe!(Snapshots, "the last chunk of a snapshot is sent again");
             self.next -= 1;
-            self.acknowledged -= 1;
+            self.acked_chunks -= 1;
         }
     }
 
@@ -137,12 +137,12 @@ impl OutgoingSnapshot {
     /// Records that the receiver has all chunks before `number`, and returns the newly acknowledged bytes. The position
     /// of the last chunk is kept, since it may have to be resent.
     fn acknowledge(&mut self, number: u32) -> u64 {
-        assert!(number > self.acknowledged, "the acknowledged chunks of a snapshot only grow");
+        assert!(number > self.acked_chunks, "acknowledged chunk number must increase");
         let last = self.chunk_count.map_or(number, |total| total - 1);
-        let bytes = self.chunk_sizes.range(self.acknowledged..number).map(|(_, (_, bytes))| bytes).sum();
+        let bytes = self.chunk_sizes.range(self.acked_chunks..number).map(|(_, (_, bytes))| bytes).sum();
         self.chunk_starts.retain(|start, _| *start >= number.min(last));
         self.chunk_sizes.retain(|start, _| *start >= number.min(last));
-        (self.acknowledged, self.is_stalled) = (number, false);
+        (self.acked_chunks, self.is_stalled) = (number, false);
         self.view.mark_used();
         // Skip ahead if chunks sent before a rewind have arrived after all.
         self.next = self.next.max(number);
@@ -167,10 +167,10 @@ impl OutgoingSnapshot {
         let ChunkReadState::Read(Chunk { message, bytes_max, next_key }) =
             std::mem::replace(&mut self.read_ahead, ChunkReadState::Unread)
         else {
-            unreachable!("the caller has looked")
+            unreachable!("next chunk has not been read")
         };
         let before = self.chunk_sizes.insert(self.next, (bytes_max, message.bytes()));
-        invariant!(before.is_none_or(|(_, bytes)| bytes == message.bytes()), "a chunk is sent again with other rows");
+        invariant!(before.is_none_or(|(_, bytes)| bytes == message.bytes()), "resent chunk has different rows");
         self.next += 1;
         match next_key {
             Some(start) => drop(self.chunk_starts.insert(self.next, start)),
@@ -202,7 +202,7 @@ impl OutgoingSnapshots {
         job.read_ahead = ChunkReadState::AwaitingRepair(REPAIR_WAIT_TICKS);
         match read.chunk {
             Ok(Ok(chunk)) => job.read_ahead = ChunkReadState::Read(chunk),
-            Ok(Err(why)) => return Ok(Some((job.header.shard, why))),
+            Ok(Err(reason)) => return Ok(Some((job.header.shard, reason))),
             Err(EngineError::CorruptValue(_)) => probe!(Snapshots, "a snapshot waits for the repair of a value"),
             Err(error) => return Err(error),
         }
@@ -251,7 +251,7 @@ impl OutgoingSnapshots {
             chunk_starts: BTreeMap::from([(0, range.start)]),
             chunk_sizes: BTreeMap::new(),
             window: SEND_WINDOW_MIN.get(),
-            acknowledged: 0,
+            acked_chunks: 0,
             next: 0,
             chunk_count: None,
             is_stalled: false,
@@ -261,8 +261,8 @@ impl OutgoingSnapshots {
         Ok(())
     }
 
-    /// Reads and sends chunks, about one chunk's worth of bytes per turn. Returns the shards that hit a corrupt row,
-    /// with the reasons.
+    /// Reads and sends chunks, about one chunk's worth of bytes per ready cycle. Returns the shards that hit a corrupt
+    /// row, with the reasons.
     pub fn work(
         &mut self,
         config: &StoreConfig,
@@ -271,29 +271,29 @@ impl OutgoingSnapshots {
     ) -> Result<Vec<(ShardId, String)>, EngineError> {
         let maximum = config.snapshot_chunks_max;
         let chunk_bytes = config.snapshot_chunk_bytes;
-        let mut left = self.free_chunk_slots(maximum);
+        let mut free_slots = self.free_chunk_slots(maximum);
         let mut bytes = 0;
-        let mut broken = Vec::new();
+        let mut failed = Vec::new();
         // Serve the oldest snapshots first. One that gets no share of the window is eventually aborted, and the newest
         // loses the least work by that.
         let mut oldest_first: Vec<_> = self.jobs.iter().map(|(to, job)| (job.id, *to)).collect();
         oldest_first.sort_unstable();
         for (_, to) in oldest_first {
-            if left == 0 || bytes >= chunk_bytes {
+            if free_slots == 0 || bytes >= chunk_bytes {
                 break;
             }
             if !self.may_send(&self.jobs[&to], maximum) {
                 continue;
             }
-            let job = self.jobs.get_mut(&to).expect("listed just now");
+            let job = self.jobs.get_mut(&to).expect("outgoing snapshot exists");
             if job.must_read() && !readers.is_enabled() {
                 let read = job.begin_read(chunk_bytes).read();
-                broken.extend(self.on_chunk_read(read)?);
+                failed.extend(self.on_chunk_read(read)?);
             }
             if let Some(job) = self.jobs.get_mut(&to).filter(|job| job.is_next_read()) {
                 let chunk = job.take_next();
                 bytes += chunk.bytes();
-                left -= 1;
+                free_slots -= 1;
                 out.send_before_commit.push(Send::Chunk { to: job.header.to.store, chunk });
             }
         }
@@ -305,16 +305,16 @@ impl OutgoingSnapshots {
         }
         invariant!(
             self.jobs.values().map(OutgoingSnapshot::chunks_in_flight).sum::<u32>() <= maximum,
-            "over {maximum} chunks are on their way"
+            "more than {maximum} chunks are in flight"
         );
-        Ok(broken)
+        Ok(failed)
     }
 
     /// Handles the receiver's acknowledgement of a chunk. Returns `None` if it is stale or a duplicate.
     pub fn acknowledge(&mut self, ack: &SnapshotAck, windows: &mut SendWindows) -> Option<AckOutcome> {
         let job = self.jobs.get_mut(&(ack.shard, ack.replica.replica)).filter(|job| job.id == ack.id)?;
         match ack.state {
-            SnapshotState::Staged(number) if number > job.acknowledged && job.has_sent(number) => {
+            SnapshotState::Staged(number) if number > job.acked_chunks && job.has_sent(number) => {
                 windows.acknowledge(job.header.to.store, job.acknowledge(number));
                 Some(AckOutcome::ChunksAcked)
             }
@@ -336,16 +336,16 @@ impl OutgoingSnapshots {
         config: &StoreConfig,
         windows: &SendWindows,
     ) -> Vec<(ShardId, ReplicaId)> {
-        let time_out = config.group.election_ticks as u64;
+        let timeout = config.group.election_ticks as u64;
         self.jobs.retain(|(shard, replica), _| {
             replicas.group(*shard).is_some_and(|group| group.is_sending_snapshot(*replica))
         });
-        let mut late = Vec::new();
+        let mut expired = Vec::new();
         let queued: Vec<_> = self.jobs.values().map(|job| self.bytes_in_flight_to(job.header.to.store)).collect();
         for ((to, job), queued) in self.jobs.iter_mut().zip(queued) {
-            assert!(job.acknowledged <= job.next, "a chunk is acknowledged before it is sent");
+            assert!(job.acked_chunks <= job.next, "a chunk is acknowledged before it is sent");
             if job.view.is_expired() {
-                late.push(*to);
+                expired.push(*to);
             }
             job.view.tick();
             if let ChunkReadState::AwaitingRepair(ticks) = job.read_ahead {
@@ -355,17 +355,17 @@ impl OutgoingSnapshots {
             job.window = windows.window_for(job.header.to.store);
             // Estimate the transfer time in ticks. A link carries one window per election timeout; double that, because
             // appends may be queued on the link too.
-            let transfer_ticks = 2 * time_out * queued / job.window.max(SLOWEST_LINK_WINDOW);
-            if job.view.idle_ticks() >= time_out + transfer_ticks {
+            let transfer_ticks = 2 * timeout * queued / job.window.max(SLOWEST_LINK_BYTES_PER_TIMEOUT);
+            if job.view.idle_ticks() >= timeout + transfer_ticks {
                 job.resend();
             } else if job.view.idle_ticks() < transfer_ticks && job.chunks_in_flight() > 0 && !job.is_stalled {
                 replicas.group_mut(to.0).into_iter().for_each(|group| group.on_snapshot_progress(to.1));
             }
         }
-        late
+        expired
     }
 
-    /// Returns whether a chunk can be read or sent in the next turn.
+    /// Returns whether a chunk can be read or sent in the next ready cycle.
     #[inline]
     pub fn has_work(&self, config: &StoreConfig, readers: &Readers) -> bool {
         let chunks_max = config.snapshot_chunks_max;

@@ -24,7 +24,8 @@ use crate::{
     types::Instant,
 };
 
-/// How long after a process stall incoming messages may still be stale ones that were queued during the stall.
+/// For this long after the process was stalled, incoming messages may still be stale ones that were queued during the
+/// stall.
 const STALL_BACKLOG_WINDOW: Duration = Duration::from_secs(1);
 
 /// A stall of this process. The store's own time excludes stalls, so that peers do not appear to have timed out.
@@ -35,16 +36,18 @@ pub(super) struct Stall {
 }
 
 impl Replica {
-    /// Creates the clock for a newly opened replica. A replica that a split created keeps the clock that it inherited.
+    /// Creates the TTL clock for a newly opened replica. A replica that a split created keeps the clock that it
+    /// inherited.
     pub fn open_clock(&mut self, now: Instant) {
         if let Some(time) = self.applied_time() {
             self.ttl.clock.get_or_insert(ShardClock { since: now, time, has_gap: true });
         }
     }
 
-    /// Returns whether this replica leads its shard and may propose or report the shard time. Until then, entries of
-    /// earlier leaders may still set the clock back, or the wall clocks may advance it.
-    pub fn knows_time(&self) -> bool {
+    /// Returns whether this replica leads its shard and may propose or report the time on the shard's TTL clock. A new
+    /// leader must first apply all entries of earlier leaders, which may set the clock back, and must add any downtime
+    /// that the clock has missed.
+    pub fn is_leader_with_valid_clock(&self) -> bool {
         self.group().is_some_and(Group::has_applied_own_term) && !self.ttl.has_gap()
     }
 
@@ -55,7 +58,7 @@ impl Replica {
 }
 
 impl Ttls {
-    /// Resets the clock of `replica` after it has applied a timestamped entry or a raft snapshot.
+    /// Resets the TTL clock of `replica` after it has applied a timestamped entry or a raft snapshot.
     pub fn set_clock(&self, replica: &mut Replica, entry: TimestampedEntry, now: Instant) {
         let Some((group, time)) = replica.group().zip(replica.applied_time()) else { return };
         if group.is_leader() && group.leadership().1 == entry.term {

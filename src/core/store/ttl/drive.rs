@@ -24,24 +24,25 @@ impl Store {
     }
 
     /// Returns the timestamp for a command that is proposed in `shard` immediately after this call. All timestamps must
-    /// come from here, since the leader may first have to log its clock offsets.
+    /// come from here, since the leader may first have to log the offsets between the shard's TTL clock and the voters'
+    /// wall clocks.
     pub(in crate::store) fn time_for_proposal(&mut self, shard: ShardId) -> Result<u64, Refused> {
         if !self.replicas.group(shard).is_some_and(Group::is_leader) {
             // Return a placeholder: the group rejects the proposal itself, which also wakes it if it is quiesced.
             return Ok(1);
         }
-        if !self.replicas[shard].knows_time() {
+        if !self.replicas[shard].is_leader_with_valid_clock() {
             return Err(Refused::Transferring);
         }
         self.log_clock(shard, true)?;
         Ok(self.jobs.ttls.shard_time(&mut self.replicas[shard], &self.cx))
     }
 
-    fn log_clock(&mut self, shard: ShardId, precedes_time: bool) -> Result<(), Refused> {
+    fn log_clock(&mut self, shard: ShardId, precedes_timestamp: bool) -> Result<(), Refused> {
         if self.cx.cluster_version < ClusterVersion::SAFE_DEFAULTS {
             return Ok(());
         }
-        if let Some(command) = self.jobs.ttls.clock_command(&mut self.replicas[shard], precedes_time, &self.cx) {
+        if let Some(command) = self.jobs.ttls.clock_command(&mut self.replicas[shard], precedes_timestamp, &self.cx) {
             self.try_propose(shard, &command, Proposer::Clock)?;
             self.replicas[shard].ttl.on_clock_proposed();
         }
@@ -54,18 +55,18 @@ impl Store {
         for shard in self.jobs.ttls.scanning_shards() {
             let mut locks = Vec::new();
             let end = self.replicas.descriptor(shard).map(|shard| shard.range.end.clone()).unwrap_or_default();
-            let walk =
+            let scan =
                 || self.jobs.ttls.continue_scan(&mut self.replicas[shard], view, &mut budget, &mut locks, &self.cx);
-            let walked = self.jobs.readers.try_background_work(
+            let scanned = self.jobs.readers.try_background_work(
                 BackgroundWork::LeaderScans,
                 (view, &end, SCAN_BYTES_PER_TURN.get()),
-                walk,
+                scan,
             );
             for (key, owner) in locks {
                 self.replicas[shard].record_lock(key, &owner, &mut self.cx);
             }
-            match walked {
-                Err(EngineError::CorruptRow(why)) => self.quarantine(shard, why),
+            match scanned {
+                Err(EngineError::CorruptRow(reason)) => self.quarantine(shard, reason),
                 Err(EngineError::CorruptValue(key)) => {
                     self.jobs.ttls.pause_scan(shard, &key, self.disk.corruption.is_lost(&key));
                 }
@@ -89,7 +90,7 @@ impl Store {
         }
         for shard in self.jobs.ttls.tick(&mut self.replicas, self.cx.now) {
             self.jobs.ttls.close_clock_gap(&mut self.replicas[shard], &self.cx);
-            if may_propose && self.replicas[shard].knows_time() {
+            if may_propose && self.replicas[shard].is_leader_with_valid_clock() {
                 // Ignore a rejection, since the next tick retries.
                 let _ = self.log_clock(shard, false);
             }
@@ -98,15 +99,15 @@ impl Store {
     }
 
     /// Prepares the shards that this store leads for a consistent snapshot, before writes pause. Each shard that may
-    /// have overdue keys proposes their removal. It also logs its time, which hides those that it has not found yet or
-    /// that do not fit into the entry.
+    /// have expired keys proposes their removal, and logs its current time. The snapshot hides all keys that expired
+    /// before that time, including those that the leader has not found yet or that did not fit into the removal.
     pub(in crate::store) fn expire_before_snapshot(&mut self) {
         if self.has_no_space_for_entries() {
             return;
         }
         for shard in self.jobs.ttls.tick(&mut self.replicas, self.cx.now) {
             if self.jobs.ttls.may_show_overdue(&self.replicas[shard], self.cx.now)
-                && self.replicas[shard].knows_time()
+                && self.replicas[shard].is_leader_with_valid_clock()
                 && !self.is_merging(shard)
             {
                 self.remove_expired_of(shard);
@@ -118,14 +119,14 @@ impl Store {
     fn remove_expired_of(&mut self, shard: ShardId) {
         let may_propose =
             !self.has_no_space_for_entries() && !self.jobs.consistent_snapshots.is_paused() && !self.is_merging(shard);
-        let Some(knows_time) = self.replicas.get(shard).map(Replica::knows_time) else { return };
-        let group = self.replicas.group_mut(shard).filter(|_| knows_time && may_propose);
-        let has_newcomer = group.map(Group::take_has_new_follower);
-        let Some(plan) = self.jobs.ttls.plan_removal(&mut self.replicas[shard], has_newcomer, &self.cx) else { return };
+        let Some(is_leader_with_valid_clock) = self.replicas.get(shard).map(Replica::is_leader_with_valid_clock) else { return };
+        let group = self.replicas.group_mut(shard).filter(|_| is_leader_with_valid_clock && may_propose);
+        let has_new_follower = group.map(Group::take_has_new_follower);
+        let Some(plan) = self.jobs.ttls.plan_removal(&mut self.replicas[shard], has_new_follower, &self.cx) else { return };
         if let Some(keys) = plan.removal {
             self.propose_removal(shard, keys);
         }
-        if plan.has_overdue {
+        if plan.has_overdue_keys {
             self.with_group(shard, Group::fence_reads);
         }
     }
@@ -157,7 +158,7 @@ impl Store {
             bytes += key.len() + KEY_OVERHEAD_BYTES;
             fits
         });
-        keys.sort_by_key(|(_, due)| *due);
+        keys.sort_by_key(|(_, expiry)| *expiry);
         self.propose_removal(shard, keys)
             && self.with_group(shard, |group| {
                 group.fence_reads();

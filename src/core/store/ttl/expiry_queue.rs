@@ -17,7 +17,7 @@ fn weight(key: &[u8]) -> usize {
     1 + key.len() / QUEUED_KEY_BYTES
 }
 
-/// A bounded queue of keys, ordered by their expiry in shard time.
+/// A bounded queue of keys, ordered by their expiry time on the shard's TTL clock.
 pub(super) struct ExpiryQueue {
     by_key: BTreeMap<Bytes, u64>,
     by_time: BTreeSet<(u64, Bytes)>,
@@ -75,7 +75,7 @@ impl ExpiryQueue {
         }
         self.by_time.insert((expiry, key));
         while self.by_time.last().is_some_and(|(_, key)| self.weight - weight(key) >= keys_max) {
-            let (last, key) = self.by_time.pop_last().expect("there are some");
+            let (last, key) = self.by_time.pop_last().expect("queue is not empty");
             self.remove_from_key_index(&key);
             self.complete_until = self.complete_until.min(last);
         }
@@ -90,12 +90,12 @@ impl ExpiryQueue {
     pub fn check(&self) {
         invariant!(
             self.by_key.len() == self.by_time.len(),
-            "{} keys have {} expiries",
+            "expiry queue has {} keys but {} expiry times",
             self.by_key.len(),
             self.by_time.len()
         );
         let sum: usize = self.by_key.keys().map(|key| weight(key)).sum();
-        invariant!(sum == self.weight, "the keys with a TTL weigh {sum}, and {} is counted", self.weight);
+        invariant!(sum == self.weight, "expiry queue weighs {sum}, but the counter says {}", self.weight);
     }
 
     /// Returns the earliest expiry in the queue.
@@ -116,7 +116,7 @@ impl ExpiryQueue {
         let mut expired = Vec::new();
         let mut bytes = 0;
         while bytes < bytes_max && self.by_time.first().is_some_and(|(expiry, _)| *expiry < time) {
-            let (expiry, key) = self.by_time.pop_first().expect("looked at just now");
+            let (expiry, key) = self.by_time.pop_first().expect("queue is not empty");
             self.remove_from_key_index(&key);
             bytes += key.len() + KEY_OVERHEAD_BYTES;
             expired.push((key, expiry));
@@ -132,34 +132,34 @@ mod tests {
     #[test]
     fn full_queue_evicts_the_latest_expiries() {
         const KEYS_MAX: usize = 100;
-        let mut known = ExpiryQueue::default();
+        let mut queue = ExpiryQueue::default();
         let count = 2 * KEYS_MAX as u64;
         let key = |number: u64| Bytes::from(number.to_be_bytes().to_vec());
-        (0..count).rev().for_each(|number| known.insert(key(number), number, KEYS_MAX));
-        assert!(known.has_evicted_before(KEYS_MAX as u64 + 1) && !known.has_evicted_before(KEYS_MAX as u64));
-        assert!(known.is_full_of_expired(count, KEYS_MAX) && !known.is_full_of_expired(7, KEYS_MAX));
-        assert_eq!(known.take_expired(2, 1000), [(key(0), 0), (key(1), 1)]);
-        assert_eq!(known.take_expired(count, usize::MAX).len(), KEYS_MAX - 2);
-        assert!(known.may_have_keys());
-        known.reset_evictions();
-        assert!(!known.may_have_keys());
+        (0..count).rev().for_each(|number| queue.insert(key(number), number, KEYS_MAX));
+        assert!(queue.has_evicted_before(KEYS_MAX as u64 + 1) && !queue.has_evicted_before(KEYS_MAX as u64));
+        assert!(queue.is_full_of_expired(count, KEYS_MAX) && !queue.is_full_of_expired(7, KEYS_MAX));
+        assert_eq!(queue.take_expired(2, 1000), [(key(0), 0), (key(1), 1)]);
+        assert_eq!(queue.take_expired(count, usize::MAX).len(), KEYS_MAX - 2);
+        assert!(queue.may_have_keys());
+        queue.reset_evictions();
+        assert!(!queue.may_have_keys());
     }
 
     #[test]
-    fn fewer_long_keys_are_kept() {
-        let mut known = ExpiryQueue::default();
-        (0..100).for_each(|number| known.insert(vec![number; 9 * QUEUED_KEY_BYTES].into(), number.into(), 95));
-        assert!(known.is_full_of_expired(100, 95) && known.has_evicted_before(11));
-        assert_eq!((known.take_expired(100, usize::MAX).len(), known.weight), (10, 0));
+    fn long_keys_take_more_queue_capacity() {
+        let mut queue = ExpiryQueue::default();
+        (0..100).for_each(|number| queue.insert(vec![number; 9 * QUEUED_KEY_BYTES].into(), number.into(), 95));
+        assert!(queue.is_full_of_expired(100, 95) && queue.has_evicted_before(11));
+        assert_eq!((queue.take_expired(100, usize::MAX).len(), queue.weight), (10, 0));
     }
 
     #[test]
     fn a_key_expires_once() {
-        let mut known = ExpiryQueue::default();
+        let mut queue = ExpiryQueue::default();
         let key = Bytes::from_static(b"k");
-        [5, 9, 7].into_iter().for_each(|expiry| known.insert(key.clone(), expiry, 10));
-        known.requeue(key.clone(), 5, 10);
-        assert_eq!(known.take_expired(7, 10), []);
-        assert_eq!(known.take_expired(20, 1), [(key, 7)]);
+        [5, 9, 7].into_iter().for_each(|expiry| queue.insert(key.clone(), expiry, 10));
+        queue.requeue(key.clone(), 5, 10);
+        assert_eq!(queue.take_expired(7, 10), []);
+        assert_eq!(queue.take_expired(20, 1), [(key, 7)]);
     }
 }

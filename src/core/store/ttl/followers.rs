@@ -13,10 +13,10 @@ use crate::{
 };
 
 impl Replica {
-    /// Adds the leader's shard time to a ReadIndex request, or records the time from a ReadIndex response. Must be
-    /// called before the raft group steps `message`.
+    /// Adds the time on the leader's TTL clock to a ReadIndex request, or records the time from a ReadIndex response.
+    /// Must be called before the raft group steps `message`.
     #[inline]
-    pub fn exchange_read_time(&self, message: &mut Message, cx: &mut Context) {
+    pub fn piggyback_shard_time(&self, message: &mut Message, cx: &mut Context) {
         match (message.get_msg_type(), message.entries.as_mut_slice()) {
             (MessageType::MsgReadIndex, [context]) => context.index = self.time_for_followers(cx.now),
             (MessageType::MsgReadIndexResp, [context]) if context.index > 0 => {
@@ -27,8 +27,9 @@ impl Replica {
         }
     }
 
-    /// Returns the shard time to send to followers, or zero unless this replica [knows the time](Self::knows_time).
+    /// Returns the time on the shard's TTL clock to send to followers, or zero unless this replica is [a leader with a
+    /// valid clock](Self::is_leader_with_valid_clock).
     pub fn time_for_followers(&self, now: Instant) -> u64 {
-        if self.ttl.has_clock() && self.knows_time() { self.ttl.time_at(now) } else { 0 }
+        if self.ttl.has_clock() && self.is_leader_with_valid_clock() { self.ttl.time_at(now) } else { 0 }
     }
 }

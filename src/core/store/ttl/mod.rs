@@ -46,7 +46,7 @@ use crate::{
     wire::LockOwner,
 };
 
-/// The maximum bytes of rows that the TTL scan examines in one turn.
+/// The maximum bytes of rows that the TTL scan examines in one ready cycle.
 const SCAN_BYTES_PER_TURN: Threshold<u64> = threshold!("expiry-slice-bytes", 256 << 10);
 /// The maximum bytes of keys in one `Expire` entry, plus one key.
 const ENTRY_BYTES: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
@@ -54,11 +54,11 @@ const ENTRY_BYTES: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10)
 const QUEUE_KEYS_MIN: usize = 1024;
 /// The maximum capacity of a shard's expiry queue, in keys. In production only the memory budget limits it.
 const QUEUE_KEYS_MAX: Threshold<usize> = threshold!("known-expiries", usize::MAX);
-/// The interval in milliseconds after which the leader logs the shard time, if no other entry has. This bounds the time
-/// that a shard loses if all its replicas restart and the wall clocks cannot measure the downtime.
+/// The interval in milliseconds after which the leader logs the time on the shard's TTL clock, if no other entry has.
+/// This bounds the time that a shard loses if all its replicas restart and the wall clocks cannot measure the downtime.
 const TIME_LOG_INTERVAL_MILLIS: Threshold<u64> = threshold!("shard-time-millis", 60_000);
 /// The number of keys with a removal in flight at which a shard stops proposing further batches, so that mass expiry
-/// does not fill its turns.
+/// does not crowd out client requests.
 const REMOVALS_IN_FLIGHT_MAX: Threshold<usize> = threshold!("expiring-keys", 128);
 
 /// Returns the maximum bytes of keys in one `Expire` entry under this configuration. An entry may exceed it by one key.
@@ -68,10 +68,11 @@ fn entry_bytes(config: &StoreConfig) -> usize {
 
 /// What a leader must do next about the expired keys of a shard.
 struct RemovalPlan {
-    /// The keys to propose for removal, if a proposal is due. Empty if the proposal only logs the time.
+    /// The expired keys to propose for removal, or `None` if no proposal is due. An empty list means that the proposal
+    /// only logs the time on the shard's TTL clock.
     removal: Option<Vec<(Bytes, u64)>>,
     /// Whether reads have to wait for the removals proposed so far.
-    has_overdue: bool,
+    has_overdue_keys: bool,
 }
 
 /// Schedules the TTL work of a store's leaders, and holds the clocks that all its shards share. Each replica owns its
@@ -84,7 +85,7 @@ pub(super) struct Ttls {
     scans: BTreeMap<ShardId, Vec<u8>>,
     /// The shards whose TTL scan hit a corrupt value, and is paused until the next tick.
     paused_scans: BTreeSet<ShardId>,
-    /// The shards to check for more expired keys in the next turn, for example after a removal was applied.
+    /// The shards to check for more expired keys in the next ready cycle, for example after a removal was applied.
     shards_to_check: BTreeSet<ShardId>,
     pub wall_clocks: WallClocks,
     last_stall: Option<Stall>,
@@ -115,14 +116,15 @@ impl Ttls {
         Some((expiries, machine))
     }
 
-    /// Starts a new leader's TTL scan once it has applied all earlier entries. Called after each turn of `replica`.
+    /// Starts a new leader's TTL scan once it has applied all earlier entries. Called after each ready cycle of
+    /// `replica`.
     pub fn begin_scan(&mut self, replica: &mut Replica, cx: &Context) {
         if !replica.ttl.has_clock() {
             return;
         }
-        let has_all = replica.group().is_some_and(Group::has_applied_own_term);
-        planted!(WalkTooSoon, let has_all = true);
-        if has_all
+        let has_applied_all = replica.group().is_some_and(Group::has_applied_own_term);
+        planted!(WalkTooSoon, let has_applied_all = true);
+        if has_applied_all
             && let Some((expiries, machine)) = self.expiries(replica, cx)
             && std::mem::take(&mut expiries.must_scan)
         {
@@ -150,10 +152,11 @@ impl Ttls {
         self.scans.get(&replica.shard).map(Vec::as_slice)
     }
 
-    /// Records that the value or the write ids of `key` expire at shard time `due`.
-    pub fn record_expiry(&mut self, replica: &mut Replica, key: Bytes, due: u64, cx: &Context) {
+    /// Records that the value or the write ids of `key` expire at `expiry`, a time on the shard's TTL clock. Write ids
+    /// are kept in a row to deduplicate retries.
+    pub fn record_expiry(&mut self, replica: &mut Replica, key: Bytes, expiry: u64, cx: &Context) {
         if let Some((expiries, _)) = self.expiries(replica, cx) {
-            expiries.queue.insert(key, due, expiries.queue_capacity);
+            expiries.queue.insert(key, expiry, expiries.queue_capacity);
         }
     }
 
@@ -185,7 +188,7 @@ impl Ttls {
         let term = expiries.term;
         let epoch = machine.shard().epoch;
         read_trace::report(|| {
-            let (_, applied) = replica.group().expect("it leads").last_applied_position();
+            let (_, applied) = replica.group().expect("leader has a raft group").last_applied_position();
             let as_of = ReadPosition { shard, epoch, applied };
             ReadTrace::TtlScanStep { as_of, term, remaining, is_done: matches!(is_done, Ok(true)) }
         });
@@ -203,20 +206,21 @@ impl Ttls {
         self.paused_scans.insert(shard);
     }
 
-    /// Schedules an expiry check for the shards in `dirty` that this store leads, since their turn may confirm reads.
+    /// Schedules an expiry check for the shards in `dirty` that this store leads, since they may be about to confirm
+    /// reads, which must not return expired keys.
     fn schedule_checks(&mut self, dirty: &BTreeSet<ShardId>) {
         if !self.led_shards.is_empty() {
             self.shards_to_check.extend(dirty.iter().filter(|shard| self.led_shards.contains(shard)));
         }
     }
 
-    /// Dequeues the next shard to check for expired keys in this turn.
+    /// Dequeues the next shard to check for expired keys in this ready cycle.
     fn next_shard_to_check(&mut self) -> Option<ShardId> {
         self.shards_to_check.pop_first()
     }
 
-    /// Starts the clocks that were created before the store's first input, and resumes paused scans. Returns the shards
-    /// that may have keys to remove.
+    /// Starts the TTL clocks that were created before the store knew the time, and resumes paused TTL scans. Returns
+    /// the shards that may have keys to remove.
     fn tick(&mut self, replicas: &mut Replicas, now: Instant) -> Vec<ShardId> {
         for clock in replicas.iter_mut().filter_map(|replica| replica.ttl.clock.as_mut()) {
             clock.start(now);
@@ -225,42 +229,42 @@ impl Ttls {
         self.led_shards.iter().copied().collect()
     }
 
-    /// Decides which keys `replica` removes next, and dequeues them. `has_newcomer` says whether a follower has
+    /// Decides which keys `replica` removes next, and dequeues them. `has_new_follower` says whether a follower has
     /// joined or returned, and is `None` while the shard may not propose.
-    fn plan_removal(&mut self, replica: &mut Replica, has_newcomer: Option<bool>, cx: &Context) -> Option<RemovalPlan> {
+    fn plan_removal(&mut self, replica: &mut Replica, has_new_follower: Option<bool>, cx: &Context) -> Option<RemovalPlan> {
         let shard = replica.shard;
-        let is_walking = self.scans.contains_key(&shard);
+        let is_scanning = self.scans.contains_key(&shard);
         let entry_bytes = entry_bytes(&cx.config);
         // Call `expiries` even if the shard may not propose, since it drops the state of a replica that no longer
         // leads.
         let (expiries, machine) = self.expiries(replica, cx)?;
-        expiries.must_log_time |= has_newcomer?;
-        let has_overdue = expiries.has_overdue();
+        expiries.must_log_time |= has_new_follower?;
+        let has_overdue_keys = expiries.has_overdue_keys();
         let removal = expiries.next_removal(machine.time(), entry_bytes);
         // A new scan would find the queued keys again, so start it only after the removal of all expired ones is
         // proposed.
-        let has_expired = expiries.queue.earliest_expiry().is_some_and(|due| due < expiries.time);
-        if !is_walking && !has_expired && expiries.queue.has_evicted_before(expiries.time) {
+        let has_expired = expiries.queue.earliest_expiry().is_some_and(|expiry| expiry < expiries.time);
+        if !is_scanning && !has_expired && expiries.queue.has_evicted_before(expiries.time) {
             expiries.queue.reset_evictions();
             let start = machine.shard().range.start.clone();
             self.scans.insert(shard, start);
         }
-        Some(RemovalPlan { removal, has_overdue })
+        Some(RemovalPlan { removal, has_overdue_keys })
     }
 
     /// Handles the outcome of an `Expire` proposal, and requeues the keys that were not removed.
     pub fn on_removal_outcome(&mut self, replica: &mut Replica, token: u64, outcome: &Outcome<Reply>, cx: &Context) {
         let Some((expiries, _)) = self.expiries(replica, cx) else { return };
         let keys = expiries.removals_in_flight.remove(&token).unwrap_or_default();
-        let Outcome::Applied(Reply::Expired(left)) = outcome else {
+        let Outcome::Applied(Reply::Expired(remaining)) = outcome else {
             expiries.requeue(keys);
             return;
         };
-        left.iter().for_each(|(key, due)| expiries.queue.insert(key.clone(), *due, expiries.queue_capacity));
+        remaining.iter().for_each(|(key, expiry)| expiries.queue.insert(key.clone(), *expiry, expiries.queue_capacity));
         self.shards_to_check.insert(replica.shard);
     }
 
-    /// Returns whether the next turn can continue a TTL scan, or has a shard to check for expired keys.
+    /// Returns whether the next ready cycle can continue a TTL scan, or has a shard to check for expired keys.
     #[inline]
     pub fn has_work(&self, replicas: &Replicas, readers: &Readers) -> bool {
         let may_scan =
@@ -284,7 +288,7 @@ impl Ttls {
             expiries.queue.check();
             led_shards.insert(*shard);
         }
-        invariant!(led_shards == self.led_shards, "{led_shards:?} expire keys, and {:?} are listed", self.led_shards);
+        invariant!(led_shards == self.led_shards, "{led_shards:?} have expiry state, but {:?} are indexed", self.led_shards);
     }
 }
 
@@ -296,7 +300,7 @@ impl Replica {
         let Some(token) = token else { return expiries.requeue(keys) };
         expiries.must_log_time = false;
         let before = expiries.removals_in_flight.insert(token, keys);
-        assert!(before.is_none(), "{}: two removals have one token", self.shard);
+        assert!(before.is_none(), "{}: duplicate token for an Expire proposal", self.shard);
     }
 }
 
@@ -312,29 +316,29 @@ fn scan_rows(
 ) -> Result<bool, EngineError> {
     let end = &machine.shard().range.end;
     let FlaggedKeys { keys, next_key, rows_seen, .. } = view.flagged_keys(from, end, budget.rows_left())?;
-    let passed = rows_seen.saturating_sub(keys.len());
+    let skipped_rows = rows_seen.saturating_sub(keys.len());
     for key in keys {
         from.clone_from(&key);
         if budget.is_exhausted() || expiries.is_full_of_expired() {
             return Ok(false);
         }
-        let head = RowHeader::read(view, &key)?.unwrap_or_default();
-        // Charge the full size if the value had to be read. Otherwise one step could need more than one prefetch
-        // loads.
-        budget.charge_row(key.len() + if head.is_long() { head.bytes } else { head.bytes.min(QUEUED_KEY_BYTES) });
-        let row = head.row;
+        let header = RowHeader::read(view, &key)?.unwrap_or_default();
+        // Charge the row's full size if its value had to be read. Otherwise one step of the scan could read more bytes
+        // than a prefetch loads, and would keep missing the cache.
+        budget.charge_row(key.len() + if header.is_long() { header.bytes } else { header.bytes.min(QUEUED_KEY_BYTES) });
+        let row = header.row;
         if let Some(lock) = row.lock {
             probe!(Ttls, "a leader finds a hold on its walk");
             planted!(MissOldHolds, continue);
             read_trace::report(|| ReadTrace::TtlOrLockFound(key.clone().into()));
             locks.push((key.into(), lock.owner));
-        } else if let Some(due) = row.next_expiry(machine.outage_millis()) {
+        } else if let Some(expiry) = row.next_expiry(machine.outage_millis()) {
             probe!(Ttls, "a leader finds a key with a lifetime on its walk");
             read_trace::report(|| ReadTrace::TtlOrLockFound(key.clone().into()));
-            expiries.queue.insert(key.into(), due, expiries.queue_capacity);
+            expiries.queue.insert(key.into(), expiry, expiries.queue_capacity);
         }
     }
-    budget.charge_rows(passed);
+    budget.charge_rows(skipped_rows);
     let Some(next) = next_key else { return Ok(true) };
     *from = next;
     Ok(false)

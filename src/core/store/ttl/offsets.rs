@@ -48,13 +48,13 @@ impl Ttls {
         replica.ttl.clock = Some(ShardClock { since: cx.now, time: counted.max(by_wall), has_gap: false });
     }
 
-    /// Returns the `SetClock` command that `replica` must propose now, if any. `precedes_time` says that another
-    /// timestamped command follows. Otherwise only changed offsets are logged, so that an election alone writes
-    /// nothing.
+    /// Returns the `SetClock` command that `replica` must propose now, if any. The command logs the offsets between the
+    /// shard's TTL clock and the voters' wall clocks, and the end of an outage. An outage alone is logged only if
+    /// `precedes_timestamp` says that a timestamped command follows, so that an election by itself writes nothing.
     pub(super) fn clock_command(
         &mut self,
         replica: &mut Replica,
-        precedes_time: bool,
+        precedes_timestamp: bool,
         cx: &Context,
     ) -> Option<Command> {
         let wall = self.wall_clocks.voters_time(replica.machine_if_leader()?.shard(), cx.now);
@@ -63,13 +63,14 @@ impl Ttls {
         let ends_outage = expiries.has_had_outage;
         let is_logged =
             wall.is_none_or(|wall| machine.offsets_match(time, wall)) || expiries.pending_clock_proposals > 0;
-        (ends_outage && precedes_time || !is_logged).then_some(Command::SetClock { time, ends_outage, wall })
+        (ends_outage && precedes_timestamp || !is_logged).then_some(Command::SetClock { time, ends_outage, wall })
     }
 
     /// Returns the Unix time in milliseconds according to the clock of a shard that this store leads, so that the
-    /// result does not depend on the node. A shard without offsets uses its leader's wall clock.
+    /// result does not depend on the node. A shard that has not logged its offset from the wall clocks yet uses its
+    /// leader's wall clock.
     pub fn wall_time(&self, replica: &Replica, cx: &Context) -> u64 {
-        let machine = replica.machine_if_leader().filter(|_| replica.knows_time());
+        let machine = replica.machine_if_leader().filter(|_| replica.is_leader_with_valid_clock());
         let by_shard = machine.and_then(|machine| machine.unix_millis(replica.ttl.time_at(cx.now)));
         by_shard.or_else(|| self.wall_clocks.store_time(cx.id, cx.now)).unwrap_or(0)
     }

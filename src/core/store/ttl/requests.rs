@@ -21,13 +21,14 @@ use crate::{
 };
 
 impl Replica {
-    /// Returns whether the command for `op` must carry the shard time.
+    /// Returns whether the command for `op` must carry a timestamp from the shard's TTL clock.
     pub fn needs_time(&self, op: &Op) -> bool {
         match op {
             // A write that keeps the TTL needs the time too, because watches report the remaining TTL.
             Op::Write(write) => write.needs_time() || write.ttl == Ttl::Keep && self.ttl.has_clock(),
-            // A transaction needs the time to remove expired keys itself. A lock request always gets one, because only
-            // leaders of shards with a clock run the TTL scan, which also finds the locks of earlier leaders.
+            // A transaction needs the time to remove expired keys itself. A lock request always gets a timestamp, which
+            // starts the shard's TTL clock. Only in a shard with that clock does a new leader scan the rows, and so
+            // find the locks taken under earlier leaders.
             Op::Txn(op) => {
                 !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_time())
                     || self.ttl.has_clock()
@@ -52,26 +53,27 @@ impl Ttls {
         if !write.needs_time() && (write.is_blind() || !replica.ttl.has_clock()) {
             return Ok(None);
         }
-        if replica.is_leader() && !replica.knows_time() {
+        if replica.is_leader() && !replica.is_leader_with_valid_clock() {
             probe!(Ttls, "a write needs the time of a leader that has not applied its term yet");
             return Err(Refused::Transferring);
         }
         let shard = replica.shard;
-        let is_walking = self.scans.contains_key(&shard);
+        let is_scanning = self.scans.contains_key(&shard);
         let Some((expiries, _)) = self.expiries(replica, cx) else { return Ok(None) };
         let time = expiries.time;
-        let may_be_unknown = is_walking || expiries.must_scan || expiries.queue.has_evicted_before(time);
-        let due = expiries.queue.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time));
+        let may_be_unknown = is_scanning || expiries.must_scan || expiries.queue.has_evicted_before(time);
+        let expiry = expiries.queue.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time));
         invariant!(
-            due.is_some() || self.first_unscanned_key(replica).is_none_or(|next| *write.key < *next),
+            expiry.is_some() || self.first_unscanned_key(replica).is_none_or(|next| *write.key < *next),
             "{shard}: a write counts its key as not expired, and the leader's scan for TTLs has not reached it"
         );
-        Ok(due)
+        Ok(expiry)
     }
 
-    /// Returns the time that the log of `replica` must reach before a view is pinned for a request that arrived at
-    /// `arrived`. Returns zero if the leader knows that no key was overdue then.
-    fn time_for_view(&self, replica: &Replica, arrived: Instant) -> u64 {
+    /// Returns the timestamp that `replica` must have applied from its log before a view is pinned for a request that
+    /// arrived at `arrived`, so that the view hides the keys that had expired by then. Returns zero if the leader knows
+    /// that there were none.
+    fn required_log_time(&self, replica: &Replica, arrived: Instant) -> u64 {
         let time = replica.ttl.time_at(arrived);
         let overdue = time.saturating_sub(EXPIRY_GRACE_MILLIS);
         let has_none = self.first_unscanned_key(replica).is_none()
@@ -83,15 +85,15 @@ impl Ttls {
         if has_none { 0 } else { time }
     }
 
-    /// Returns whether a view of the applied state of `replica` may show a key that was already overdue at `arrived`,
-    /// when a consistent snapshot was requested.
+    /// Returns whether a view of the applied state of `replica` may show a key that was already past its expiry and
+    /// grace period at `arrived`, when a consistent snapshot was requested.
     pub fn may_show_overdue(&self, replica: &Replica, arrived: Instant) -> bool {
-        let is_behind = |time| time < self.time_for_view(replica, arrived);
+        let is_behind = |time| time < self.required_log_time(replica, arrived);
         replica.ttl.has_gap() || replica.applied_time().is_some_and(is_behind)
     }
 
-    /// Returns the shard times that `read` needs to evaluate TTLs. On a follower, `leader_time` returns the time that
-    /// came with the read index.
+    /// Returns the times on the shard's TTL clock that `read` needs to evaluate TTLs. On a follower, `leader_time`
+    /// returns the time that came with the read index.
     #[inline]
     pub fn read_times(
         &self,
@@ -114,7 +116,7 @@ impl Ttls {
         }
         let now = if leads { Some(clock.at(now)) } else { leader_time };
         let expiry_cutoff = clock.at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(EXPIRY_GRACE_MILLIS);
-        // On a full disk, treat no key as overdue: removals cannot be logged, and the leader must still serve reads.
+        // On a full disk, treat no key as expired: removals cannot be logged, and the leader must still serve reads.
         if leads && is_disk_full {
             return ReadTimes { now, ..ReadTimes::default() };
         }
@@ -122,7 +124,7 @@ impl Ttls {
         ReadTimes {
             now,
             expiry_cutoff,
-            logged_time_min: if is_export { self.time_for_view(replica, arrived) } else { 0 },
+            logged_time_min: if is_export { self.required_log_time(replica, arrived) } else { 0 },
         }
     }
 }

@@ -32,19 +32,20 @@ impl ShardTtl {
         self.clock.is_some_and(|clock| clock.has_gap)
     }
 
-    /// Returns the shard time at `now` by this replica's clock, or zero if the shard has no clock.
+    /// Returns the time on this replica's TTL clock at `now`, in milliseconds, or zero if the shard has no clock.
     pub fn time_at(&self, now: Instant) -> u64 {
         self.clock.map_or(0, |mut clock| clock.at(now))
     }
 
-    /// Makes a leader log its shard time with the next proposal for expired keys.
+    /// Makes a leader log the time on its TTL clock with the next proposal for expired keys.
     pub fn require_time_logging(&mut self) {
         if let Some(expiries) = &mut self.expiries {
             expiries.must_log_time = true;
         }
     }
 
-    /// Records on a leader that the shard cannot accept writes at present.
+    /// Records on a leader that the shard cannot accept writes at present. The ids that deduplicate retried writes do
+    /// not age during such an outage.
     pub(super) fn record_outage(&mut self) {
         if let Some(expiries) = &mut self.expiries {
             expiries.has_had_outage = true;
@@ -59,7 +60,8 @@ impl ShardTtl {
         }
     }
 
-    /// Handles the outcome of a `SetClock` proposal. If it was not applied, the next one reports an outage again.
+    /// Handles the outcome of a `SetClock` proposal. If it was not applied, the next `SetClock` must record that the
+    /// shard may have been unable to accept writes.
     pub fn on_clock_outcome(&mut self, outcome: &Outcome<Reply>) {
         if let Some(expiries) = &mut self.expiries {
             expiries.has_had_outage |= !matches!(outcome, Outcome::Applied(_));
@@ -68,7 +70,8 @@ impl ShardTtl {
     }
 }
 
-/// A replica's clock for its shard, which showed `time` milliseconds at the instant `since`.
+/// The clock against which a shard's TTLs expire, as one replica keeps it. It showed `time` milliseconds at the instant
+/// `since`.
 #[derive(Clone, Copy)]
 pub struct ShardClock {
     /// The instant at which the clock showed `time`. Zero until the store's first input, since it does not know the
@@ -87,7 +90,7 @@ impl ShardClock {
         }
     }
 
-    /// Returns the shard time at `now`, in milliseconds.
+    /// Returns the clock's time at `now`, in milliseconds.
     pub fn at(&mut self, now: Instant) -> u64 {
         self.start(now);
         self.time + now.since(self.since).as_millis() as u64
@@ -105,12 +108,13 @@ pub(super) struct ExpiryState {
     pub has_had_outage: bool,
     /// The number of pending `SetClock` proposals.
     pub pending_clock_proposals: usize,
-    /// The shard time at the last call of [`super::Ttls::expiries`].
+    /// The time on the shard's TTL clock at the last call of [`super::Ttls::expiries`].
     pub time: u64,
     pub queue: ExpiryQueue,
     /// The capacity of `queue`, in keys.
     pub queue_capacity: usize,
-    /// Whether the TTL scan still has to start. It waits until all entries of earlier leaders are applied.
+    /// Whether the new leader still has to start scanning its rows for TTLs and locks. The scan waits until all entries
+    /// of earlier leaders are applied.
     pub must_scan: bool,
     /// Whether the leader must log a timestamp, because a replica's clock may have missed some time.
     pub must_log_time: bool,
@@ -120,7 +124,8 @@ pub(super) struct ExpiryState {
 
 impl ExpiryState {
     pub fn new(group: &Group<KvMachine>, machine: &KvMachine, now: Instant) -> ExpiryState {
-        // No scan is needed if the shard time is zero after all earlier entries are applied: no key has ever had a TTL.
+        // No scan is needed if the shard's last timestamp is zero after all earlier entries are applied: no key has
+        // ever had a TTL.
         let must_scan = machine.time() > 0 || !group.has_applied_own_term();
         probe!(Ttls, machine.time() > 0, "a new leader goes on with the time of its shard");
         ExpiryState {
@@ -142,43 +147,43 @@ impl ExpiryState {
         self.queue.is_full_of_expired(self.time, self.queue_capacity)
     }
 
-    fn is_overdue(&self, due: u64) -> bool {
-        due < self.time.saturating_sub(EXPIRY_GRACE_MILLIS)
+    fn is_overdue(&self, expiry: u64) -> bool {
+        expiry < self.time.saturating_sub(EXPIRY_GRACE_MILLIS)
     }
 
     /// Returns whether a key is expired for longer than the grace period, so that reads must wait for its removal.
-    pub fn has_overdue(&self) -> bool {
+    pub fn has_overdue_keys(&self) -> bool {
         self.has_expiry_before(self.time.saturating_sub(EXPIRY_GRACE_MILLIS))
     }
 
     /// Returns whether a known key that is not removed yet expired before `time`.
     pub fn has_expiry_before(&self, time: u64) -> bool {
         let removing = self.removals_in_flight.values().filter_map(|keys| Some(keys.first()?.1));
-        removing.chain(self.queue.earliest_expiry()).any(|due| due < time)
+        removing.chain(self.queue.earliest_expiry()).any(|expiry| expiry < time)
     }
 
     /// Returns the keys for the next `Expire` proposal, or `None` if none is due. An empty list means that the proposal
     /// only logs the time. Keys are batched while a proposal is in flight, unless they become overdue and would block
-    /// reads. `written` is the last timestamp in the log.
-    pub fn next_removal(&mut self, written: u64, bytes_max: usize) -> Option<Vec<(Bytes, u64)>> {
-        let is_urgent = self.queue.earliest_expiry().is_some_and(|due| self.is_overdue(due));
+    /// reads. `logged_time` is the last timestamp in the log.
+    pub fn next_removal(&mut self, logged_time: u64, bytes_max: usize) -> Option<Vec<(Bytes, u64)>> {
+        let is_urgent = self.queue.earliest_expiry().is_some_and(|expiry| self.is_overdue(expiry));
         let may_add =
             is_urgent && self.removals_in_flight.values().map(Vec::len).sum::<usize>() < REMOVALS_IN_FLIGHT_MAX.get();
         if !self.removals_in_flight.is_empty() && !may_add {
             return None;
         }
         let expired = self.queue.take_expired(self.time, bytes_max);
-        invariant!(expired.iter().all(|(_, due)| *due < self.time), "a key is to be removed before its expiry");
-        let must_write_time = self.must_log_time || self.time > written + TIME_LOG_INTERVAL_MILLIS.get();
+        invariant!(expired.iter().all(|(_, expiry)| *expiry < self.time), "a key is to be removed before its expiry");
+        let must_write_time = self.must_log_time || self.time > logged_time + TIME_LOG_INTERVAL_MILLIS.get();
         (!expired.is_empty() || must_write_time && self.queue.may_have_keys()).then_some(expired)
     }
 
-    /// Requeues keys whose removal failed. They are retried in the next turn or tick.
+    /// Requeues keys whose removal failed. They are retried in the next ready cycle or tick.
     pub fn requeue(&mut self, keys: Vec<(Bytes, u64)>) {
         self.must_log_time = true;
-        for (key, due) in keys {
+        for (key, expiry) in keys {
             probe!(Ttls, "a removal of expired keys fails and is tried again");
-            self.queue.requeue(key, due, self.queue_capacity);
+            self.queue.requeue(key, expiry, self.queue_capacity);
         }
     }
 }

@@ -60,7 +60,7 @@ mod tests {
     use crate::types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, ShardId};
 
     #[test]
-    fn a_clock_that_was_never_set_gives_a_shard_no_time() {
+    fn unset_wall_clock_is_ignored() {
         let voter = Peer { replica: ReplicaId(1), store: StoreId(1), role: PeerRole::Voter };
         let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: vec![voter] };
         let mut clocks = WallClocks::default();

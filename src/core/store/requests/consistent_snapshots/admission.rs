@@ -21,11 +21,12 @@ const ADMIN_RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// announced it. Counts from the end of the cooldown that follows each pause.
 const SHARED_RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The age at which a shared snapshot is evicted if the next one has no free slot. Its reader may have disappeared.
+/// The age at which a consistent snapshot that scans share may be released to make room for the next one. The scan that
+/// reads it may have been abandoned.
 const SHARED_AGE_MAX: Duration = Duration::from_secs(2);
 
-/// The delay before a coordinator retries when no snapshot slot is free. Most readers of a shared snapshot finish
-/// within a few requests.
+/// The delay before a coordinator retries when the store is at its limit of consistent snapshots. It is short because
+/// most scans release their shared snapshot within a few requests.
 const SLOT_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Who a consistent snapshot is taken for, which determines its priority.
@@ -33,9 +34,10 @@ const SLOT_RETRY_DELAY: Duration = Duration::from_millis(2);
 pub enum SnapshotPurpose {
     /// An ordinary user, who reads the snapshot over several requests.
     User,
-    /// An administrator, for whom the last ordinary slot is reserved.
+    /// An administrator, who may pin one more snapshot on a store than ordinary users.
     Admin,
-    /// Scans that could not get a consistent result on their own, and share one snapshot. They have one extra slot.
+    /// Scans that could not get a consistent result on their own, and share one snapshot. One such snapshot does not
+    /// count towards the store's limit.
     Shared,
 }
 
@@ -43,17 +45,17 @@ impl ConsistentSnapshots {
     /// Decides whether writes may pause for this consistent snapshot now. Returns the rejection if not.
     pub fn admit(
         &mut self,
-        cut: ConsistentSnapshotId,
+        id: ConsistentSnapshotId,
         purpose: SnapshotPurpose,
         cx: &Context,
     ) -> Option<ConsistentSnapshotReply> {
-        if purpose != SnapshotPurpose::Shared && cx.now < self.shared_until {
-            return self.require_slot(purpose, cx).or(Some(ConsistentSnapshotReply::UseShared));
+        if purpose != SnapshotPurpose::Shared && cx.now < self.reserved_for_shared_until {
+            return self.check_view_limit(purpose, cx).or(Some(ConsistentSnapshotReply::UseShared));
         }
         match purpose {
             // Reserve the next pause even if this store pauses now: another store may reject the attempt, and the retry
             // needs all stores to be past their cooldown.
-            SnapshotPurpose::Admin => self.admin_reservation = Some((cut, cx.now + ADMIN_RESERVATION_TIMEOUT)),
+            SnapshotPurpose::Admin => self.admin_reservation = Some((id, cx.now + ADMIN_RESERVATION_TIMEOUT)),
             SnapshotPurpose::User if self.admin_reservation.is_some_and(|(_, until)| cx.now < until) => {
                 return Some(ConsistentSnapshotReply::RetryLater(format!(
                     "{} keeps its next pause for an administrator's cut",
@@ -62,45 +64,46 @@ impl ConsistentSnapshots {
             }
             SnapshotPurpose::User | SnapshotPurpose::Shared => {}
         }
-        if self.is_paused() || cx.now < self.cooldown_until || self.held.contains_key(&cut) {
+        if self.is_paused() || cx.now < self.cooldown_until || self.pinned.contains_key(&id) {
             return Some(ConsistentSnapshotReply::RetryLater(format!("{} has just paused for another cut", cx.id)));
         }
-        self.require_slot(purpose, cx)
+        self.check_view_limit(purpose, cx)
     }
 
     /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceShared`]: reserves the next write pause for a shared
     /// snapshot, and returns how long the coordinator should wait for it.
     pub fn announce_shared(&mut self, cx: &mut Context) -> ConsistentSnapshotReply {
-        self.shared_until = self.cooldown_until.max(cx.now) + SHARED_RESERVATION_TIMEOUT;
+        self.reserved_for_shared_until = self.cooldown_until.max(cx.now) + SHARED_RESERVATION_TIMEOUT;
         if cx.now < self.cooldown_until {
             return ConsistentSnapshotReply::RetryAfter(self.cooldown_until.since(cx.now));
         }
-        if self.require_slot(SnapshotPurpose::Shared, cx).is_some() {
+        if self.check_view_limit(SnapshotPurpose::Shared, cx).is_some() {
             let is_old = |since| cx.now.since(since) >= SHARED_AGE_MAX;
-            let old = self.held.iter().filter(|(_, cut)| cut.purpose == SnapshotPurpose::Shared && is_old(cut.since));
-            if let Some((&unused, _)) = old.min_by_key(|(_, cut)| cut.last_request_at) {
+            let old = self.pinned.iter().filter(|(_, snapshot)| snapshot.purpose == SnapshotPurpose::Shared && is_old(snapshot.since));
+            if let Some((&unused, _)) = old.min_by_key(|(_, snapshot)| snapshot.last_request_at) {
                 probe!(ConsistentSnapshots, "a shared cut gives its slot to the next one");
                 self.release(unused, &mut cx.out);
             }
         }
-        let is_ready = !self.is_paused() && self.require_slot(SnapshotPurpose::Shared, cx).is_none();
+        let is_ready = !self.is_paused() && self.check_view_limit(SnapshotPurpose::Shared, cx).is_none();
         ConsistentSnapshotReply::RetryAfter(if is_ready { Duration::ZERO } else { SLOT_RETRY_DELAY })
     }
 
-    /// Checks that another view may be pinned for this purpose. Returns the rejection if no slot is free.
-    pub(super) fn require_slot(&self, purpose: SnapshotPurpose, cx: &Context) -> Option<ConsistentSnapshotReply> {
+    /// Checks that another view may be pinned for this purpose. Returns the rejection if the store has reached its
+    /// limit of consistent snapshots.
+    pub(super) fn check_view_limit(&self, purpose: SnapshotPurpose, cx: &Context) -> Option<ConsistentSnapshotReply> {
         let without_view = self.pause.iter().filter(|pause| pause.ticket.is_some()).map(|pause| pause.purpose);
-        let purposes = Vec::from_iter(self.held.values().map(|cut| cut.purpose).chain(without_view));
+        let purposes = Vec::from_iter(self.pinned.values().map(|snapshot| snapshot.purpose).chain(without_view));
         let is_reserved_slot_taken = purposes.contains(&SnapshotPurpose::Shared);
         if purpose == SnapshotPurpose::Shared && !is_reserved_slot_taken {
             return None;
         }
-        let most = cx.config.snapshots_max.max(2) - usize::from(purpose != SnapshotPurpose::Admin);
-        if purposes.len() - usize::from(is_reserved_slot_taken) < most {
+        let limit = cx.config.snapshots_max.max(2) - usize::from(purpose != SnapshotPurpose::Admin);
+        if purposes.len() - usize::from(is_reserved_slot_taken) < limit {
             return None;
         }
-        let why = format!("{} has {most} cuts already (limits.memory-max)", cx.id);
+        let reason = format!("{} has {limit} cuts already (limits.memory-max)", cx.id);
         let remedy = format!("release one, or wait until it has been unused for {} s", IDLE_TIMEOUT.as_secs());
-        Some(ConsistentSnapshotReply::RetryLater(format!("{why}; {remedy}")))
+        Some(ConsistentSnapshotReply::RetryLater(format!("{reason}; {remedy}")))
     }
 }
