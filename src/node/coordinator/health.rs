@@ -44,7 +44,7 @@ impl HealthChecker {
         Box::pin(async move {
             let started_at = self.router.env().now();
             let health_view = within(self.router.env(), PROPHET_TIMEOUT, self.fetch_health_view()).await;
-            let health_view = health_view.unwrap_or_else(|| Err("no member answers in time".into()));
+            let health_view = health_view.unwrap_or_else(|| Err("no member responded in time".into()));
             let has_prophet = health_view.is_ok();
             let poll = self.poll_nodes(health_view);
             let verifier = Verifier::new(self.router.clone());
@@ -83,7 +83,7 @@ impl HealthChecker {
             let stores = self.poll_stores(stores).await;
             let poll = HealthPoll {
                 leader: ProphetLeaderStatus::WarmingUp,
-                prophet_error: (!cluster.is_fresh).then(|| "no member answers".into()),
+                prophet_error: (!cluster.is_fresh).then(|| "no member responded".into()),
                 settings: None,
                 stores: stores.into_iter().map(|(info, response)| (info.id, (info, response))).collect(),
                 members: Vec::new(),

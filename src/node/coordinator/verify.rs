@@ -141,7 +141,7 @@ impl Verifier {
             for store in &verifying {
                 let report = reports.get(store).filter(|report| report.corrupt_file.is_none());
                 let found = report.and_then(|report| Some((report.corrupt_values, report.verification.as_ref()?)));
-                let (values, progress) = found.ok_or_else(|| format!("{store} has not read all its data"))?;
+                let (values, progress) = found.ok_or_else(|| format!("{store} did not finish verifying its data"))?;
                 is_done &= progress.is_done;
                 if values > 0 || !progress.mismatched_shards.is_empty() {
                     corrupt_store = Some(*store);
@@ -150,7 +150,7 @@ impl Verifier {
             match corrupt_store {
                 _ if !is_done => {}
                 None => return Ok(verifying),
-                Some(store) if polls_left == 0 => return Err(format!("{store} has damage that it cannot repair")),
+                Some(store) if polls_left == 0 => return Err(format!("{store} has corrupt data that it cannot repair")),
                 Some(_) => polls_left -= 1,
             }
         }
@@ -251,7 +251,7 @@ mod tests {
     }
 
     /// Returns a result in which shard 1 is equal, shard 2 differs and shard 3 is undecided.
-    fn one_of_each() -> ReplicaComparison {
+    fn equal_different_and_undecided() -> ReplicaComparison {
         let [equal, different, undecided] = [1, 2, 3].map(|id| BTreeSet::from([ShardId(id)]));
         ReplicaComparison { equal, different, undecided }
     }
@@ -267,7 +267,7 @@ mod tests {
             (3, 2, &[(33, 5)]),
             (3, 3, &[(7, 1)]),
         ];
-        assert_eq!(compare(&[poll]), one_of_each());
+        assert_eq!(compare(&[poll]), equal_different_and_undecided());
     }
 
     #[test]
@@ -301,6 +301,6 @@ mod tests {
             (3, 1, &[(64, 2)]),
             (3, 2, &[(32, 1)]),
         ];
-        assert_eq!(compare(&[first, second]), one_of_each());
+        assert_eq!(compare(&[first, second]), equal_different_and_undecided());
     }
 }

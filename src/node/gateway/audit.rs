@@ -62,7 +62,7 @@ impl Gateway {
             self.timeline_message(&format!("delete {keys}")),
         );
         let user = self.caller.name();
-        log::info!(user, from = self.client.address, start, end, "a range of keys is to be deleted");
+        log::info!(user, from = self.client.address, start, end, "received a request to delete a key range");
     }
 
     fn timeline_message(&self, description: &str) -> String {
@@ -71,6 +71,6 @@ impl Gateway {
     }
 
     fn log_command(&self, command: &dyn Debug) {
-        log::info!(user = self.caller.name(), from = self.client.address, ?command, "a command of an administrator");
+        log::info!(user = self.caller.name(), from = self.client.address, ?command, "received an admin command");
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct ClientCounters {
 impl ClientCounters {
     /// Records a failed login, and returns the number of failures in the current window.
     pub fn record_failed_login(&self, now: Instant) -> usize {
-        let (until, count) = &mut *self.failed_logins.lock().expect("no holder panics");
+        let (until, count) = &mut *self.failed_logins.lock().expect("lock poisoned");
         if now >= *until {
             (*until, *count) = (now + FAILED_LOGIN_WINDOW, 0);
         }
@@ -44,14 +44,14 @@ pub(super) struct ClientTable(Mutex<BTreeMap<String, Arc<ClientCounters>>>);
 impl ClientTable {
     /// Returns the sum of one counter over all addresses.
     pub fn sum(&self, counter: fn(&ClientCounters) -> &AtomicUsize) -> usize {
-        let clients = self.0.lock().expect("no holder panics");
+        let clients = self.0.lock().expect("lock poisoned");
         clients.values().map(|client| counter(client).load(Relaxed)).fold(0, usize::saturating_add)
     }
 
     /// Returns the counters for `address`, creating them if needed. Once the table has `capacity` entries, those
     /// without a connection are evicted.
     pub fn get_or_insert(&self, address: &str, capacity: usize) -> Arc<ClientCounters> {
-        let mut clients = self.0.lock().expect("no holder panics");
+        let mut clients = self.0.lock().expect("lock poisoned");
         if clients.len() >= capacity {
             clients.retain(|_, client| Arc::strong_count(client) > 1);
         }

@@ -54,7 +54,7 @@ impl Gateway {
 /// are sent individually. The range sorts after all other keys, so checking `last_key` is enough.
 fn reject_reserved(last_key: Option<&Bytes>) -> Result<(), Error> {
     if last_key.is_some_and(|key| is_reserved_key(key)) {
-        return Err(Error::invalid("a key in the range of the etcd layer cannot share a request"));
+        return Err(Error::invalid("commands on keys in the etcd layer's range cannot be batched"));
     }
     Ok(())
 }

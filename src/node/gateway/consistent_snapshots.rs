@@ -40,7 +40,7 @@ impl Gateway {
     /// deduct the file's age from the TTLs; see [`majority_wall_time`].
     pub async fn cluster_time(&self) -> Result<u64, Error> {
         self.caller.require_role(Role::Client)?;
-        let unknown = || Error::new(Cause::Unavailable, "most nodes do not tell their wall clocks");
+        let unknown = || Error::new(Cause::Unavailable, "could not read the wall clocks of a majority of the nodes");
         majority_wall_time(&self.router).await.ok_or_else(unknown)
     }
 
@@ -55,7 +55,7 @@ impl Gateway {
             if self.snapshots.is_expired(snapshot).await {
                 return Ok(());
             }
-            return Err(Error::denied(format!("the cut of another user may not be ended, by the user {name:?}")));
+            return Err(Error::denied(format!("the user {name:?} may not release another user's cut")));
         }
         self.snapshots.release_snapshot(snapshot);
         Ok(())

@@ -118,7 +118,7 @@ impl Exporter {
         let Some((users, settings)) = users.zip(settings) else {
             return Err(Error::new(
                 Cause::ProphetUnavailable,
-                "Prophet does not answer, and this node has not heard the settings",
+                "Prophet does not answer, and this node has no cached copy of the users and settings",
             ));
         };
         let generation = self.router.routes().max_quorum_losses().max(settings.first_generation);
@@ -131,7 +131,7 @@ impl Exporter {
         self.caller.require_role(Role::Admin)?;
         let highest = RangeOp::GENERATION_MAX - GENERATIONS_SKIPPED;
         if generation > highest {
-            return Err(Error::invalid(format!("generation: {generation} is too high; 0 to {highest} are valid")));
+            return Err(Error::invalid(format!("generation must be between 0 and {highest}, got {generation}")));
         }
         self.audit(&format!("skip the versions of generation {generation}, for a restore"));
         self.router.raise_generation(generation + GENERATIONS_SKIPPED).await?;
@@ -157,7 +157,7 @@ impl Exporter {
     /// This call is not audited, because that would add a line to the log every five seconds.
     pub async fn record_restore_point(&self, age: Duration) -> Result<(), Error> {
         self.router.require_registered()?;
-        let too_old = || Error::new(Cause::Invalid, "age-ms: the point would be of a time before 1970");
+        let too_old = || Error::new(Cause::Invalid, "age-ms is too large: the restore point would be before 1970");
         let time = self.env.unix_time().checked_sub(age).ok_or_else(too_old)?.as_secs();
         self.router.send_prophet_command(ProphetRequest::RecordRestorePoint(time)).await?;
         self.metrics.last_restore_point(time);

@@ -203,7 +203,7 @@ impl Gateway {
         if count == limit + 1 {
             log::warn!(
                 from = self.client.address,
-                "too many wrong tokens: their answers wait (limits.failed-logins-per-client-max)"
+                "too many wrong tokens: delaying the responses to failed logins (limits.failed-logins-per-client-max)"
             );
         }
         if count > limit {
@@ -246,7 +246,7 @@ impl Gateway {
     pub async fn delete_range(&self, range: KeyRange) -> Result<(), Error> {
         if !range.subtract(self.caller.restrict_to_writable()?.readable(range.clone())?).is_empty() {
             let name = self.caller.name();
-            return Err(Error::denied(format!("not all keys of this range may be written, by the user {name:?}")));
+            return Err(Error::denied(format!("the user {name:?} may not write all keys in this range")));
         }
         self.delete_ranges(&[range]).await
     }

@@ -33,7 +33,7 @@ impl Gateway {
         if self.has_no_keys_from(RESERVED.to_vec()).await? {
             let reserved = within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_if_empty())).await;
             reserved.ok_or_else(|| {
-                Error::new(Cause::Unavailable, "the keys for the API of etcd were not reserved in time")
+                Error::new(Cause::Unavailable, "timed out reserving the key range for the etcd API")
             })??;
         }
         // Check again even if a scan found keys: another node may have reserved the range first, and the keys then
@@ -42,7 +42,7 @@ impl Gateway {
             return Ok(());
         }
         Err(Error::invalid(
-            "the API of etcd needs all keys that begin with 17 bytes 0xff, and the cluster has such a key: move it",
+            "the etcd API needs all keys that begin with 17 bytes 0xff, and the cluster has such a key: move it",
         ))
     }
 

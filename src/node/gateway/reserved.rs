@@ -61,8 +61,8 @@ impl Gateway {
     }
 
     /// Returns whether `page` must be discarded because it may reveal the etcd layer's reserved range. `needs_check` is
-    /// the result of [`Self::may_overlap_hidden_etcd_range`] for the scan. The caller repeats the scan, which then stops before
-    /// that range.
+    /// the result of [`Self::may_overlap_hidden_etcd_range`] for the scan. The caller repeats the scan, which then
+    /// stops before that range.
     pub(super) async fn must_discard_page(&self, needs_check: bool, page: &ScanPage) -> Result<bool, Error> {
         if needs_check && may_reveal_etcd_range(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
     }

@@ -141,7 +141,7 @@ impl Gateway {
     pub async fn lock(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<LockedKeys, Error> {
         self.check_keys(uses.iter().map(|(key, key_use)| (key, key_use.may_write)), self.large_transaction_keys_max())?;
         if uses.is_empty() {
-            return Err(Error::invalid("a transaction locks at least one key"));
+            return Err(Error::invalid("a transaction must lock at least one key"));
         }
         let uses = Vec::from_iter(uses);
         let subject = KeyAndSize(uses[0].0.clone(), 0);
@@ -190,7 +190,7 @@ impl Gateway {
     ) -> Result<(), Error> {
         keys.clone().try_for_each(|(key, may_write)| self.caller.require_key_access(key, !may_write))?;
         if keys.len() > keys_max {
-            return Err(Error::invalid(format!("a transaction has {} keys; {keys_max} are valid", keys.len())));
+            return Err(Error::invalid(format!("a transaction has {} keys; the limit is {keys_max}", keys.len())));
         }
         keys.try_for_each(|(key, _)| Program::check_key(key, self.limits.key_bytes_max)).map_err(Error::invalid)?;
         self.router.require_registered()?;

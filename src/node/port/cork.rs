@@ -30,7 +30,7 @@ impl CorkedSocket {
     }
 
     fn lock(&self) -> MutexGuard<'_, BufWriter<Box<dyn Socket>>> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 
     /// Polls `connection` until it finishes or the socket fails, and flushes after each poll. No final flush is needed:

@@ -64,8 +64,8 @@ impl RequestProgress {
         self.connection_waker.wake();
     }
 
-    /// Records that the protocol is waiting for input. `has_partial_request` is whether it has already buffered part of the next
-    /// request, in which case the stall timeout applies.
+    /// Records that the protocol is waiting for input. `has_partial_request` is whether it has already buffered part of
+    /// the next request, in which case the stall timeout applies.
     pub fn await_request(&self, has_partial_request: bool) {
         if self.is_in_request() || !has_partial_request {
             self.end_request();
@@ -161,7 +161,7 @@ impl GuardedStream {
         let (_, timer) = self.stall_timer.get_or_insert_with(|| (step, self.env.sleep(self.stall_timeout).boxed()));
         ready!(timer.poll_unpin(context));
         self.stall_timer = None;
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "a request did not end (limits.header-timeout)")))
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the rest of a request (limits.header-timeout)")))
     }
 
     /// Returns whether the client has closed its side. Reads ahead of the protocol to detect the EOF.

@@ -182,7 +182,7 @@ impl Http1Server {
         let must_refuse_head = metered.is_out_of_memory && !metered.prefers_close;
         drop(metered);
         if let Some((Takeover(write), head, is_chunked)) = exchange.takeover.into_inner() {
-            let write = lock(&write).take().expect("a response is sent once");
+            let write = lock(&write).take().expect("a takeover's writer is taken only once");
             let written = write(connection.stream.into_inner(), head, is_chunked);
             let streaming = self.streaming.clone();
             return connection.env.spawn("watch", written.map(move |()| drop(streaming)));
@@ -269,7 +269,7 @@ impl<H: Handler> Http1Connection<'_, H> {
 /// pools treat as unlimited.
 fn keep_alive(limits: &Limits) -> HeaderValue {
     let seconds = limits.header_timeout.as_secs().saturating_sub(1).max(1);
-    format!("timeout={seconds}").try_into().expect("it has only letters, digits and an equals sign")
+    format!("timeout={seconds}").try_into().expect("Keep-Alive value is valid ASCII")
 }
 
 /// Polls `connection` until it finishes, or until its handler has set `cell`.

@@ -65,7 +65,7 @@ impl ConnectionLimiter {
             counts.total <= self.total_max
                 && counts.spare <= *spare_max
                 && counts.per_client.values().all(|count| (1..=self.per_client_max).contains(count)),
-            "a port has more connections than places, or lists an address without any"
+            "connection counts exceed the port's limits, or list an address without connections"
         );
         let client_count = counts.per_client.get(from).copied().unwrap_or_default();
         if counts.total < self.total_max && client_count < self.per_client_max {
@@ -73,7 +73,7 @@ impl ConnectionLimiter {
             counts.per_client.insert(from.to_owned(), client_count + 1);
             return Some((ConnectionPermit(open.clone(), Some(from.to_owned())), None));
         }
-        log::warn!(from, client_count, all = counts.total, "too many connections; this one gets no data");
+        log::warn!(from, client_count, all = counts.total, "too many connections; serving only health probes on this one");
         // Evict the oldest of the connections that were accepted beyond the limits. Otherwise client pools that connect
         // before they have a request would hold all the slots that are meant for health probes.
         if counts.evictions.len() >= spare_max / 2 {

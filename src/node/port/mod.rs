@@ -118,7 +118,7 @@ impl Port {
                 biased;
                 () = stop.raised() => true,
                 () = status.wait_for_isolation_state(true), if port_type.closes_when_isolated() => false,
-                () = accepting => unreachable!("it accepts until the port closes"),
+                () = accepting => unreachable!("the accept loop never returns"),
             };
             // Close the listener before the connections, so that a disconnected client cannot reconnect to this node.
             drop(listener);
@@ -128,12 +128,12 @@ impl Port {
             }
             let _closed = status.close_port();
             metrics.record_redis_event(RedisEvent::PortClosed);
-            log::warn!("no shard answers this node, so its Redis port is closed until one does; see `ctl status`");
+            log::warn!("closed the Redis port until this node can reach a shard again; see `ctl status`");
             listener = match select(pin!(stop.raised()), pin!(reopen(&env, port_type, &address, status))).await {
                 Either::Left(_) => break,
                 Either::Right((listener, _)) => listener,
             };
-            log::info!("the Redis port is open again");
+            log::info!("reopened the Redis port");
         }
         let drained = async {
             while !limiter.is_idle() {
@@ -151,7 +151,7 @@ async fn reopen(env: &Platform, port_type: PortType, address: &str, status: &Nod
         match port_type.listen(env, address).await {
             Ok(listener) => return listener,
             Err(error) => {
-                log::error!(%error, "the Redis port cannot be opened again; free its address");
+                log::error!(%error, "failed to reopen the Redis port; free its address");
             }
         }
         env.sleep(BIND_RETRY_DELAY).await;

@@ -65,7 +65,7 @@ impl SharedRequestBody {
     }
 
     fn lock(&self) -> MutexGuard<'_, SharedBodyState> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 }
 

@@ -22,7 +22,7 @@ impl Future for PlatformSleep {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        self.0.lock().expect("no holder panics").as_mut().poll(context)
+        self.0.lock().expect("lock poisoned").as_mut().poll(context)
     }
 }
 

@@ -84,7 +84,7 @@ impl AddressBook {
         // Prefer the later incarnation, because a restart may have changed the store's addresses.
         if known.is_none_or(|known| known.incarnation <= store.incarnation) {
             if known.is_none_or(|known| (&known.name, &known.raft_address) != (&store.name, &store.raft_address)) {
-                log::info!(store = store.full_name(), address = store.raft_address, "a store is known");
+                log::info!(store = store.full_name(), address = store.raft_address, "discovered a store");
             }
             self.stores.insert(store.id, store);
         }

@@ -133,11 +133,11 @@ impl AdmissionControl {
             }
             invariant!(
                 admitted.iter().all(|(_, cost)| queue.in_flight_bytes <= queue.budget.max(*cost)),
-                "{} bytes are admitted of {}",
+                "admitted {} bytes, more than the budget of {}",
                 queue.in_flight_bytes,
                 queue.budget
             );
-            invariant!(queue.in_flight_bytes > 0 || queue.waiting.is_empty(), "costly requests wait in an idle lane");
+            invariant!(queue.in_flight_bytes > 0 || queue.waiting.is_empty(), "requests are waiting in an admission queue with nothing in flight");
             // Forget the senders whose last request finishes before `virtual_time`. Their next request starts at
             // `virtual_time` anyway, exactly like that of a new sender.
             if queue.finish_tags.len() > 2 * queue.waiting.len() {
@@ -174,8 +174,8 @@ pub(super) fn cost(op: &Op) -> Option<u64> {
 }
 
 impl Router {
-    /// Waits until a request of `cost` bytes is admitted to `queue_key`. `remaining` is the time until the request's deadline.
-    /// Returns an overload message if the wait times out.
+    /// Waits until a request of `cost` bytes is admitted by the queue for `queue_key`. `remaining` is the time until
+    /// the request's deadline. Returns an overload message if the wait times out.
     pub(super) async fn admit(
         &self,
         queue_key: AdmissionQueueKey,

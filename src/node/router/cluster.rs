@@ -176,7 +176,7 @@ impl Router {
         (state.store, state.cluster) = (store, cluster);
     }
 
-    /// Applies the local store's report of `changed` and removed (`removed`) replicas. `quarantined`, if present, replaces
+    /// Applies the local store's report of `changed` and `removed` replicas. `quarantined`, if present, replaces
     /// the list of quarantined ones.
     pub fn update_local_replicas(
         &self,

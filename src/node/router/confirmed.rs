@@ -91,8 +91,8 @@ impl Router {
         Ok(StaleRead { rows: Box::pin(self.send_with_origin(origin, op)).await?, as_of: None })
     }
 
-    /// Returns this node's voter for `op` if its last linearizable read is recent enough for `freshness`, with its route,
-    /// its address and the start time of that read. Starts another such read in the background when one is due.
+    /// Returns this node's voter for `op` if its last linearizable read is recent enough for `freshness`, with its
+    /// route, its address and the start time of that read. Starts another such read in the background when one is due.
     fn fresh_local_replica(&self, op: &Op, freshness: Freshness) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);

@@ -1,5 +1,5 @@
-//! The [fault injection sites](matrixkv_base::buggify) at which the simulator fails a router's calls. None of this code is
-//! active in a real server.
+//! The [fault injection sites](matrixkv_base::buggify) at which the simulator fails a router's calls. None of this code
+//! is active in a real server.
 //!
 //! Rare request types have their own sites, because frequent types would use up all injections at a shared one.
 

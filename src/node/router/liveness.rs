@@ -85,8 +85,8 @@ impl RouterState {
 }
 
 impl Router {
-    /// Pings `store` at `address` before `op` is sent, and returns how much of `remaining` remains. Returns `None` if the
-    /// store is stalled, or if the ping times out or another store becomes leader first.
+    /// Pings `store` at `address` before `op` is sent, and returns how much of `remaining` remains. Returns `None` if
+    /// the store is stalled, or if the ping times out or another store becomes leader first.
     pub(super) async fn ping(&self, op: &Op, store: StoreId, address: &str, remaining: Duration) -> Option<Duration> {
         if self.rpc.is_own(address) {
             return (!self.is_stalled(self.env.now())).then_some(remaining);

@@ -326,7 +326,7 @@ impl Router {
             return Ok(());
         }
         let reason = format!("this request needs {version}, and the cluster has {}", known.0);
-        let reason = format!("{reason}; it rises when all nodes run a newer build, and none holds the upgrade open");
+        let reason = format!("{reason}; the cluster version rises when all nodes run a newer build, and none holds the upgrade open");
         Err(Error::new(Cause::NeedsVersion { needed: version }, reason))
     }
 
@@ -412,7 +412,7 @@ impl Router {
             }
             invariant!(
                 op.is_idempotent() || !retry_state.attempts.may_have_happened(),
-                "a write without an id is sent again"
+                "retrying a non-idempotent write that may have been applied"
             );
             retry_state.last_attempt_at = now;
             let outcome = self.attempt(op, retry_state, now, deadline - now).await;
@@ -594,7 +594,7 @@ impl Router {
         };
         invariant!(
             !is_in_doubt || op.is_read() || outcome.is_unknown(),
-            "a write that may have happened counts as refused"
+            "a write with an unknown outcome is reported as refused"
         );
         outcome
     }

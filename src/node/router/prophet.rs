@@ -70,7 +70,7 @@ impl ProphetClient {
     /// zones it would never finish within a timeout meant for nearby nodes.
     fn timeout(&self) -> Duration {
         if self.identity.get().store.is_none() {
-            self.registration_timeout.lock().expect("no holder panics").delay()
+            self.registration_timeout.lock().expect("lock poisoned").delay()
         } else {
             self.rpc.extend_timeout(MEMBER_TIMEOUT)
         }
@@ -80,7 +80,7 @@ impl ProphetClient {
     fn adapt_timeout(&self, started_at: Instant, timeout: Duration) {
         planted!(FixedRegistrationTimeout, return);
         if self.env.now().since(started_at) >= timeout {
-            self.registration_timeout.lock().expect("no holder panics").grow_past(timeout);
+            self.registration_timeout.lock().expect("lock poisoned").grow_past(timeout);
         }
     }
 
@@ -97,7 +97,7 @@ impl ProphetClient {
             candidates = self.discover().await?;
         }
         let mut attempts = 0;
-        let last_leader = self.leader.lock().expect("no holder panics").clone();
+        let last_leader = self.leader.lock().expect("lock poisoned").clone();
         while let Some(address) = candidates.first().cloned() {
             candidates.remove(0);
             attempts += 1;
@@ -128,7 +128,7 @@ impl ProphetClient {
                     buggify!(Prophet, "prophet-answer-late", reply);
                     return Ok(reply);
                 }
-                Ok(_) => reason = format!("{address} answered something else"),
+                Ok(_) => reason = format!("{address} sent an unexpected response"),
                 Err(error) => {
                     // Forget the cached leader if it is the member that just failed, so that the next request does not
                     // wait for the same timeout again.
@@ -158,7 +158,7 @@ impl ProphetClient {
     /// Returns an error message if a quorum of Prophet's members is unreachable. The error from the last member tried
     /// would not reveal that.
     fn quorum_loss_message(&self) -> Option<String> {
-        let mut voters = self.address_book.lock().expect("no holder panics").members.clone();
+        let mut voters = self.address_book.lock().expect("lock poisoned").members.clone();
         voters.retain(|member| member.voter);
         let is_unreachable =
             |member: &&MemberInfo| self.rpc.why_unreachable(Channel::Prophet, &member.rpc_address).is_some();
@@ -172,13 +172,13 @@ let names = names.join(", ");
     }
 
     fn set_leader(&self, leader: Option<String>) {
-        *self.leader.lock().expect("no holder panics") = leader;
+        *self.leader.lock().expect("lock poisoned") = leader;
     }
 
     /// Returns the addresses to try: the last known leader first, then all other members.
     fn candidates(&self) -> Vec<String> {
-        let leader = self.leader.lock().expect("no holder panics").clone();
-        let address_book = self.address_book.lock().expect("no holder panics");
+        let leader = self.leader.lock().expect("lock poisoned").clone();
+        let address_book = self.address_book.lock().expect("lock poisoned");
         let members = address_book.members.iter().map(|member| member.rpc_address.clone());
         let others: Vec<String> = members.filter(|address| Some(address) != leader.as_ref()).collect();
         leader.into_iter().chain(others).collect()
@@ -208,7 +208,7 @@ let names = names.join(", ");
                 }
                 Ok(found) => {
                     reason = format!("{url} is of another cluster: {} instead of {cluster}", found.cluster);
-                    log::warn!(reason, "the answer of a configured client URL is ignored");
+                    log::warn!(reason, "ignoring the response from a configured client URL");
                     if !is_ours {
                         return Err(reason);
                     }
@@ -223,14 +223,14 @@ let names = names.join(", ");
     /// elect a leader among themselves, and following it would keep this node from finding the real members.
     fn is_led_by_removed_or_lost_store(&self, found: &DiscoveredMembers) -> bool {
         planted!(ListenToGivenUp, return false);
-        let address_book = self.address_book.lock().expect("no holder panics");
+        let address_book = self.address_book.lock().expect("lock poisoned");
         found.members.iter().any(|member| member.id == found.leader && address_book.is_gone(member.node))
     }
 
     /// Saves the discovered members in the address book. Returns their addresses, with the leader's first.
     fn save_members(&self, DiscoveredMembers { leader, members, .. }: DiscoveredMembers) -> Vec<String> {
         let (first, others): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.id == leader);
-        let known = &mut self.address_book.lock().expect("no holder panics").members;
+        let known = &mut self.address_book.lock().expect("lock poisoned").members;
         // A removed member reports an outdated list. Accept a list without a leader only if it is not older than the
         // known one; newer members have higher ids.
         let newest = |members: &[MemberInfo]| members.iter().map(|member| member.id).max();

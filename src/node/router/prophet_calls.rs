@@ -28,8 +28,8 @@ impl Router {
         check_reply(self.prophet.call(request).await)
     }
 
-    /// Sends `request` to Prophet's leader and extracts the result with `extract`, which returns `None` for a reply of the
-    /// wrong type.
+    /// Sends `request` to Prophet's leader and extracts the result with `extract`, which returns `None` for a reply of
+    /// the wrong type.
     async fn call_prophet<T>(&self, request: ProphetRequest, extract: fn(ProphetReply) -> Option<T>) -> Result<T, Error> {
         let reply = self.send_to_prophet(request).await?;
         extract(reply).ok_or_else(|| Error::unexpected_reply("a request to Prophet"))
@@ -77,7 +77,7 @@ pub(super) fn check_reply(reply: Result<ProphetReply, String>) -> Result<Prophet
     match reply {
         Ok(ProphetReply::Refused(reason) | ProphetReply::RefusedWithCause(_, reason)) => Err(Error::invalid(reason)),
         Ok(ProphetReply::Unknown(reason)) => {
-            Err(Error::unknown(Cause::ProphetUnavailable, format!("{reason}: it may have been decided")))
+            Err(Error::unknown(Cause::ProphetUnavailable, format!("{reason}: the command may have been applied")))
         }
         Ok(ProphetReply::RetryLater(reason)) | Err(reason) => Err(Error::new(Cause::ProphetUnavailable, reason)),
         Ok(reply) => Ok(reply),

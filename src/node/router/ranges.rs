@@ -23,7 +23,7 @@ use crate::error::{Cause, Error};
 const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("range-deletion-shards", 32);
 
 /// Prefix of the error message for a range deletion that failed after it may have deleted some keys.
-pub(crate) const PARTLY_DELETED: &str = "a part of the keys may be deleted; a repetition finishes it";
+pub(crate) const PARTLY_DELETED: &str = "some keys may have been deleted; repeat the request to finish";
 
 /// The progress of a range deletion, shared by its concurrent per-shard requests.
 #[derive(Default)]
@@ -140,7 +140,7 @@ impl Router {
         if !is_inside && (sees_no_boundary || page.rows.is_empty()) {
             return Err(Error::new(
                 Cause::ProphetUnavailable,
-                "Prophet waits for the next heartbeat of the shard at this key",
+                "Prophet is waiting for the next heartbeat from the shard at this key",
             ));
         }
         Err(Error::invalid(reason))

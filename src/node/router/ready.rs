@@ -63,7 +63,7 @@ impl Router {
             check(
                 "leaders",
                 false,
-                leaderless.map(|route| format!("{} has no leader that this node can hear", route.shard.id)),
+                leaderless.map(|route| format!("{} has no leader that is reachable from this node", route.shard.id)),
             ),
         ]
     }

@@ -156,7 +156,7 @@ impl RelayClient {
             .remove(&address)
             .is_some_and(|search| search.via.is_some() && search.successful_rounds >= RELAYED_ROUNDS_BEFORE_LOGGING)
         {
-            log::info!(address, "requests take the direct way again");
+            log::info!(address, "address is directly reachable again; stopped relaying requests");
         }
     }
 
@@ -216,11 +216,11 @@ impl RelayClient {
 
     fn set_relay(&self, address: &str, via: Option<String>) {
         let mut searches = self.searches();
-        let search = searches.get_mut(address).expect("only its own task ends a search");
+        let search = searches.get_mut(address).expect("a relay search is removed only by its own task");
         let is_new = search.via.is_none() && via.is_some();
         search.successful_rounds += u32::from(via.is_some());
         if via.is_some() && search.successful_rounds == RELAYED_ROUNDS_BEFORE_LOGGING {
-            log::warn!(address, via, "an address does not answer directly: requests go through another node");
+            log::warn!(address, via, "address is not directly reachable; relaying requests through another node");
         }
         search.via = via;
         drop(searches);
@@ -230,10 +230,10 @@ impl RelayClient {
     }
 
     fn searches(&self) -> MutexGuard<'_, BTreeMap<String, RelaySearch>> {
-        self.0.searches.lock().expect("no holder panics")
+        self.0.searches.lock().expect("lock poisoned")
     }
 
     fn address_book(&self) -> MutexGuard<'_, AddressBook> {
-        self.0.address_book.lock().expect("no holder panics")
+        self.0.address_book.lock().expect("lock poisoned")
     }
 }

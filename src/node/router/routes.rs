@@ -114,10 +114,10 @@ impl RouteCache {
         self.routes.insert(SortKey::new(&route.shard.range.start), Arc::new(route.clone()));
         invariant!(
             self.routes.values().is_sorted_by(|a, b| !a.shard.range.overlaps(&b.shard.range)),
-            "routes overlap after that of {} is learnt",
+            "cached routes overlap after inserting the route of {}",
             route.shard.id
         );
-        invariant!(self.start_keys.len() == self.routes.len(), "the route cache lists other shards than it has");
+        invariant!(self.start_keys.len() == self.routes.len(), "the route cache's indexes by shard and by key disagree");
         true
     }
 
@@ -188,7 +188,7 @@ mod tests {
         assert!(cache.insert_if_newer(&route(1, "", "", 1, 5, Some(1))));
         assert!(cache.insert_if_newer(&route(2, "m", "", 2, 6, Some(2))));
         assert_eq!(cache.find(b"z").unwrap().shard.id, ShardId(2));
-        assert!(cache.find(b"a").is_none(), "the old whole is gone; its left half is learnt by asking");
+        assert!(cache.find(b"a").is_none(), "the route from before the split is evicted");
         assert!(cache.insert_if_newer(&route(1, "", "m", 2, 5, Some(1))));
         assert!(!cache.insert_if_newer(&route(1, "", "", 1, 9, Some(1))), "an older range never comes back");
         assert_eq!(cache.find(b"a").unwrap().shard.id, ShardId(1));

@@ -262,7 +262,7 @@ impl Rpc {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, PendingCalls> {
-        self.pending.lock().expect("no holder panics")
+        self.pending.lock().expect("lock poisoned")
     }
 }
 

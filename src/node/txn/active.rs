@@ -32,7 +32,7 @@ impl ActiveAttempts {
         primary_bytes_max: usize,
     ) -> LockOwner {
         let owner = self.issue(store, keys, index, primary_bytes_max);
-        assert!(self.in_progress.insert(owner.id.number), "the number of a try is issued once");
+        assert!(self.in_progress.insert(owner.id.number), "attempt number issued twice");
         owner
     }
 
@@ -49,7 +49,7 @@ impl ActiveAttempts {
         loop {
             self.last_number += 1;
             let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
-            invariant!(self.in_progress.last() < Some(&id.number), "the number of try {id} goes back");
+            invariant!(self.in_progress.last() < Some(&id.number), "the number of attempt {id} is not above all earlier ones");
             // The zero byte keeps the primary lock in the key's shard. Without it, a shard boundary at `count 2` would
             // separate the key `count` from its primary locks.
             let name = format!("\0!txn.{id}");
@@ -70,7 +70,7 @@ impl ActiveAttempts {
     /// Marks an attempt as finished, after which any node may resolve the locks that it has left behind.
     pub fn end(&mut self, number: u64) {
         let was_active = self.in_progress.remove(&number);
-        invariant!(was_active, "try {number} ends twice");
+        invariant!(was_active, "attempt {number} ended twice");
     }
 
     pub fn count(&self) -> usize {

@@ -108,7 +108,7 @@ impl Transactions {
     ) -> Result<CommitOutcome, Error> {
         invariant!(
             attempt.locked_keys().eq(settlements.iter().map(|(key, _)| key)),
-            "a try decides other keys than it has locked"
+            "the keys in Decide differ from those that the attempt locked"
         );
         attempt.may_have_committed = true;
         let response =
@@ -203,7 +203,7 @@ impl Transactions {
     ) -> Result<Option<ProgramResult>, Error> {
         invariant!(
             attempt.locked_keys().eq(locked.iter().map(|(key, _)| key)),
-            "a try commits other keys than it has locked"
+            "the keys in Commit differ from those that the attempt locked"
         );
         attempt.may_have_committed = true;
         let commit = TxnOp::Commit(attempt.owner.clone(), program, locked);

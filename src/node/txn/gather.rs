@@ -276,7 +276,7 @@ impl Transactions {
         let mark_locked = |part: Range<usize>, is_requested| {
             invariant!(
                 !waits_for_locks || attempt.keys[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
-                "a try waits for a key while it may hold a later one"
+                "an attempt waits for a lock while it may hold one on a later key"
             );
             attempt.keys[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
         };
@@ -290,7 +290,7 @@ impl Transactions {
         concurrency: usize,
         deadline: Instant,
     ) -> GatherState<'a, T> {
-        invariant!(keys.is_sorted_by(|(a, _), (b, _)| a < b), "the keys of a transaction do not ascend");
+        invariant!(keys.is_sorted_by(|(a, _), (b, _)| a < b), "transaction keys are not sorted");
         let mut pending_ranges = VecDeque::new();
         for shard in self.router.group_by_shard(keys) {
             // Allow one more than `KEYS_MAX`, for the primary key.
@@ -370,12 +370,12 @@ impl Transactions {
             };
             stop = stop.or(stop_reason);
         }
-        invariant!(stop.is_some() || all.iter().all(Option::is_some), "a transaction goes on without one of its keys");
+        invariant!(stop.is_some() || all.iter().all(Option::is_some), "a transaction continues without having read all its keys");
         invariant!(
             stop.is_some()
                 || gathering.memory.size() + UNCHARGED_READ_BYTES
                     >= all.iter().flatten().map(ObservedKey::bytes).sum::<usize>().min(self.response_pool.size() / 2),
-            "the values that a transaction has read are not counted"
+            "a transaction has not reserved memory for the values that it read"
         );
         stop.unwrap_or_else(|| Ok(Ok(all.into_iter().flatten().collect())))
     }

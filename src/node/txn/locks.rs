@@ -48,7 +48,7 @@ impl Transactions {
         });
         let settlements = settlements.collect();
         if !changes.is_empty() {
-            return Err(Error::invalid("a transaction writes a key that it has not locked for that"));
+            return Err(Error::invalid("a transaction writes a key that it has not locked for writing"));
         }
         self.commit_or_fail(locked, settlements).await
     }

@@ -75,7 +75,7 @@ pub(crate) struct PreparedTxn {
 
 impl PreparedTxn {
     pub fn program(&self) -> &Program {
-        self.op.program().expect("it was made of one")
+        self.op.program().expect("a prepared transaction contains a program")
     }
 
     /// Returns a copy that may use the reserved space of a full disk. The program must be small, or help to free space.
@@ -173,7 +173,7 @@ impl Transactions {
     pub fn check_write_size(&self, bytes: usize) -> Result<(), Error> {
         let max = self.router.entry_bytes_max();
         let reason =
-            || format!("a transaction has {bytes} bytes of keys and values; {max} are valid (raft.max-entry-bytes)");
+            || format!("a transaction has {bytes} bytes of keys and values; the limit is {max} (raft.max-entry-bytes)");
         if bytes as u64 > max { Err(Error::invalid(reason())) } else { Ok(()) }
     }
 }

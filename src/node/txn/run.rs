@@ -61,8 +61,8 @@ impl Transactions {
         }
     }
 
-    /// Runs a program that needs more than one command. If the program was first sent as a single command, `first_response` is
-    /// the response to that.
+    /// Runs a program that needs more than one command. If the program was first sent as a single command,
+    /// `first_response` is the response to that.
     async fn run_multi_command(
         &self,
         txn: &PreparedTxn,
@@ -285,5 +285,5 @@ fn unlock_only<T>(keys: &[(Bytes, T)]) -> Settlements {
 }
 
 fn lost_commit_error() -> Error {
-    Error::new(Cause::Unavailable, "the answer to the commit was lost").may_have_happened()
+    Error::new(Cause::Unavailable, "the response to the commit was lost").may_have_happened()
 }

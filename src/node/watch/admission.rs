@@ -100,7 +100,7 @@ impl WatcherPermit {
     /// assumed to be about as long as those of `range`.
     pub fn reserve_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
         let bytes = SPAN_COPIES * spans * (SPAN_BYTES + range.start.len() + range.end.len());
-        let reason = "overloaded: the node has no memory for the positions of more watchers (limits.memory-max)";
+        let reason = "overloaded: the node has no memory for the resume tokens of more watchers (limits.memory-max)";
         let counted = self.watches.pools.spans.resize(&mut self.spans, bytes.saturating_sub(UNCHARGED_SPAN_BYTES));
         counted.map_err(|_| Error::new(Cause::NoMemory, reason))
     }

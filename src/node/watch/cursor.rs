@@ -215,7 +215,7 @@ impl WatchCursor {
                 self.advance_past(event, (!event.is_last_of_revision).then_some(&event.keys.end));
                 invariant!(
                     self.token.spans.get(&event.keys.start) == Some(event.revision),
-                    "an event carries another position than its own"
+                    "the resume token does not match the event's revision"
                 );
                 self.output.put_event(event);
                 self.end_event();
@@ -282,7 +282,7 @@ impl WatchCursor {
             position < revision
         };
         for behind in self.watched_ranges_where(range, |position| position.is_some_and(is_behind)) {
-            invariant!(self.token.spans.get(&behind.start) <= Some(revision), "the position of a watcher goes back");
+            invariant!(self.token.spans.get(&behind.start) <= Some(revision), "a watcher's revision moved backwards");
             self.set_position(behind, Some(revision));
         }
     }

@@ -58,8 +58,8 @@ impl FeedState {
         }
     }
 
-    /// Registers a watcher of `ranges`. Keys that the feed does not follow yet start at their revision in `current`, which
-    /// must come from the stores and cover `ranges`.
+    /// Registers a watcher of `ranges`. Keys that the feed does not follow yet start at their revision in `current`,
+    /// which must come from the stores and cover `ranges`.
     pub fn subscribe(&mut self, ranges: &[KeyRange], number: u64, queue: &Arc<WatcherQueue>, current: &[Span]) {
         for Span { range, revision } in current {
             for new in matching_ranges(&self.positions, range, |position| position.is_none()) {
@@ -109,7 +109,7 @@ impl FeedState {
                 .overlapping(shard)
                 .filter_map(|topic| topic.range.intersection(shard))
                 .all(|own| self.has_positions(&own)),
-            "watched keys have no position"
+            "the change feed has no revision for some watched keys"
         );
         let free = matching_ranges(&self.assignments, shard, |task| task != AssignedTask::Search);
         free.iter().flat_map(|range| self.spans(range)).collect()

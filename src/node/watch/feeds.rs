@@ -134,8 +134,8 @@ impl ChangeFeed {
         if shard.covers(range) && lock(&self.state).has_many_spans(&shard) { shard } else { range.clone() }
     }
 
-    /// Looks up the leaders of `span`, and takes at least `min_duration` to do so. If the lookup fails, ends the watches on
-    /// those keys.
+    /// Looks up the leaders of `span`, and takes at least `min_duration` to do so. If the lookup fails, ends the
+    /// watches on those keys.
     async fn find_leader(self: Arc<Self>, span: Span, min_duration: Duration) -> FeedTaskResult {
         let min_duration = self.router.env().sleep(min_duration);
         let _permit = self.searches.acquire().await;
@@ -209,10 +209,10 @@ impl FeedWorker {
                 let state = &mut *lock(&feeds.state);
                 let busy = done.take().map(|done| self.handle_result(state, done)).unwrap_or_default();
                 self.send_polls(state, busy);
-                invariant!(state.is_fully_scheduled(), "watched keys are neither due nor asked for");
+                invariant!(state.is_fully_scheduled(), "watched keys are neither queued for a poll nor being fetched");
                 if self.in_flight.is_empty() {
-                    invariant!(state.spans(&KeyRange::all()).next().is_none(), "the feed ends while keys are watched");
-                    invariant!(self.partial_polls == 0, "the feed ends and counts {} polls", self.partial_polls);
+                    invariant!(state.spans(&KeyRange::all()).next().is_none(), "the change feed stopped while keys are watched");
+                    invariant!(self.partial_polls == 0, "the change feed stopped with {} polls still counted", self.partial_polls);
                     return feeds.is_running.store(false, Relaxed);
                 }
                 !state.ranges_to_poll.is_empty()
@@ -226,8 +226,8 @@ impl FeedWorker {
         }
     }
 
-    /// Sends polls for the `busy` ranges, whose last poll returned changes. Also polls the idle ranges in `ranges_to_poll`,
-    /// unless they are being held back for batching.
+    /// Sends polls for the `busy` ranges, whose last poll returned changes. Also polls the idle ranges in
+    /// `ranges_to_poll`, unless they are being held back for batching.
     fn send_polls(&mut self, state: &mut FeedState, mut busy: Vec<KeyRange>) {
         let router = self.feeds.router.clone();
         let now = router.env().now();

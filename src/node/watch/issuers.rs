@@ -55,9 +55,9 @@ impl TokenIssuer {
         if cluster == own.0 {
             Ok(None)
         } else if cluster & HAS_ISSUER == 0 {
-            Err(format!("the token is of cluster {cluster}, and this is cluster {}", own.0))
+            Err(format!("the token belongs to cluster {cluster}, but this is cluster {}", own.0))
         } else if cluster & CLUSTER_BITS != own.0 & CLUSTER_BITS {
-            Err(format!("the token is of another cluster, and this is cluster {}", own.0))
+            Err(format!("the token belongs to another cluster, but this is cluster {}", own.0))
         } else {
             Ok(Some(TokenIssuer(cluster & !CLUSTER_BITS)))
         }
@@ -98,7 +98,7 @@ impl Watches {
     /// Returns the `cluster` field for tokens that this node issues: its current incarnation's hash combined with the
     /// cluster id.
     pub(super) fn cluster_with_issuer(&self) -> u64 {
-        let issuer = *lock(&self.issuers.0).own.last().expect("the folder lists this run");
+        let issuer = *lock(&self.issuers.0).own.last().expect("the data directory lists the current incarnation");
         issuer.0 | (self.router.cluster().0 & CLUSTER_BITS)
     }
 

@@ -72,7 +72,7 @@ impl LargeValueCache {
         drop(by_version);
         large_value.text.get_or_init(|| {
             let mut text = Vec::with_capacity(encoded_len(key, version, value));
-            write_text(&mut text, key, version, value).expect("a vector takes all bytes");
+            write_text(&mut text, key, version, value).expect("writing to a Vec cannot fail");
             self.bytes.fetch_add(text.len(), Relaxed);
             text.into()
         });
@@ -86,7 +86,7 @@ fn write_text(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> i
     let empty = Event::Put { key: key.clone(), value: Bytes::new(), version, ttl_ms: None, listed: false };
     let fields = serde_json::to_vec(&Data { value: None, ..empty.data() })?;
     write!(out, "event: {}\ndata: ", empty.name())?;
-    out.write_all(fields.strip_suffix(b"}").expect("it is an object"))?;
+    out.write_all(fields.strip_suffix(b"}").expect("event data is a JSON object"))?;
     let Ok(text) = str::from_utf8(value) else {
         return write!(out, r#","value-base64":"{}""#, Base64Display::new(value, &BASE64_STANDARD));
     };
@@ -98,7 +98,7 @@ fn write_text(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> i
 /// every watcher that waits for memory calls it repeatedly.
 fn encoded_len(key: &Bytes, version: u64, value: &[u8]) -> usize {
     let mut without_value = Vec::new();
-    write_text(&mut without_value, key, version, &[]).expect("a vector takes all bytes");
+    write_text(&mut without_value, key, version, &[]).expect("writing to a Vec cannot fail");
     if str::from_utf8(value).is_err() {
         return without_value.len() + "-base64".len() + value.len().div_ceil(3) * 4;
     }

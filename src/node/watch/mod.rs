@@ -121,11 +121,11 @@ impl Watches {
 
 /// Returns an error unless `ranges` is non-empty and `caller` may read all of it.
 fn require_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Error> {
-    let denied = |reason| Error::denied(format!("{reason}, by the user {:?}", caller.name()));
+    let denied = |reason| Error::denied(format!("the user {:?} {reason}", caller.name()));
     for range in ranges {
         if !range.subtract(caller.readable(range.clone())?).is_empty() {
-            return Err(denied("not all keys of this watch may be read"));
+            return Err(denied("may not read all keys of this watch"));
         }
     }
-    if ranges.is_empty() { Err(denied("none of these keys may be read")) } else { Ok(()) }
+    if ranges.is_empty() { Err(denied("may not read any of these keys")) } else { Ok(()) }
 }

@@ -218,9 +218,9 @@ impl WatcherQueue {
         WatcherQueue { state: Mutex::default(), changed: Notify::new(), memory }
     }
 
-    /// Appends an entry, or evicts the watcher if its backlog from earlier store responses exceeds the limit. `response_seq`
-    /// is the sequence number of the response that produced `entry`. The limit is not checked within one response,
-    /// because even the fastest watcher receives a whole response at once.
+    /// Appends an entry, or evicts the watcher if its backlog from earlier store responses exceeds the limit.
+    /// `response_seq` is the sequence number of the response that produced `entry`. The limit is not checked within one
+    /// response, because even the fastest watcher receives a whole response at once.
     pub(super) fn push(&self, entry: QueueEntry, response_seq: u64) {
         let mut state = lock(&self.state);
         let is_first = std::mem::replace(&mut state.response_seq, response_seq) != response_seq;
@@ -269,7 +269,7 @@ impl WatcherQueue {
         let entry = state.entries.pop_front()?;
         state.bytes -= entry.bytes();
         if state.entries.is_empty() {
-            invariant!(state.bytes == 0, "the empty queue of a watcher counts {} bytes", state.bytes);
+            invariant!(state.bytes == 0, "an empty watcher queue still accounts for {} bytes", state.bytes);
             state.entries.shrink_to(IDLE_QUEUE_CAPACITY);
         }
         self.memory.used.fetch_sub(SLOT_BYTES, Relaxed);

@@ -391,7 +391,7 @@ impl Watcher {
             if self.watches.router.env().now() >= deadline {
                 return Err(Error::new(
                     Cause::Unavailable,
-                    "no store has sent the changes that the watcher has missed",
+                    "timed out fetching the changes that the watcher has missed",
                 ));
             }
             self.watches.router.env().sleep(CATCH_UP_RETRY_DELAY).await;

@@ -56,7 +56,7 @@ impl ConsistentSnapshotCoordinator {
             .subtract(revisions.shard_views.iter().map(|shard_view| shard_view.range.clone()).collect())
             .is_empty()
         {
-            let unavailable = Error::new(Cause::Unavailable, "a store that has a part of the cut does not answer");
+            let unavailable = Error::new(Cause::Unavailable, "a store that holds part of the snapshot does not respond");
             return Err(if have_all_responded { expired_error() } else { unavailable });
         }
         for shard_view in &mut revisions.shard_views {
@@ -66,7 +66,7 @@ impl ConsistentSnapshotCoordinator {
                     end: shard_view.range.end.clone(),
                 });
                 let ConsistentSnapshotReply::Page(page) = self.call_store_for_key(snapshot, &from, step).await? else {
-                    return Err(Error::unexpected_reply("a cut"));
+                    return Err(Error::unexpected_reply("a snapshot request"));
                 };
                 probe!(Backups, !page.rows.is_empty(), "a continuous backup finds a lock in the view of its cut");
                 shard_view.locked.extend(page.rows.into_iter().map(|row| row.key));
@@ -90,7 +90,7 @@ impl ConsistentSnapshotCoordinator {
             .await?
         {
             ConsistentSnapshotReply::ChangedKeys(changed) => Ok(changed),
-            _ => Err(Error::unexpected_reply("a cut")),
+            _ => Err(Error::unexpected_reply("a snapshot request")),
         }
     }
 
@@ -110,7 +110,7 @@ impl ConsistentSnapshotCoordinator {
             ConsistentSnapshotReply::Page(page) => {
                 self.resolve_locks(snapshot, page, Order::Ascending, bytes_max).await
             }
-            _ => Err(Error::unexpected_reply("a cut")),
+            _ => Err(Error::unexpected_reply("a snapshot request")),
         }
     }
 }

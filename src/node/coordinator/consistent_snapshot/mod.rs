@@ -146,8 +146,8 @@ impl ConsistentSnapshotCoordinator {
         })
     }
 
-    /// Sleeps before the next snapshot attempt. Fails with `reason`, the last attempt's error, if the next one could not
-    /// finish before `deadline`.
+    /// Sleeps before the next snapshot attempt. Fails with `reason`, the last attempt's error, if the next one could
+    /// not finish before `deadline`.
     async fn back_off(&self, backoff: &mut Backoff, deadline: Instant, reason: &str) -> Result<(), Error> {
         let wait = self.router.rng().jitter(backoff.next_delay());
         if self.router.env().now() + wait + self.shortest_pause() >= deadline {
@@ -220,7 +220,7 @@ impl ConsistentSnapshotCoordinator {
         match shard_views.find(key) {
             Some((_, address)) => Ok(address.clone()),
             None if have_all_responded => Err(expired_error()),
-            None => Err(Error::new(Cause::Unavailable, "a store that may have this part of the cut does not answer")),
+            None => Err(Error::new(Cause::Unavailable, "a store that may hold this part of the snapshot does not respond")),
         }
     }
 
@@ -232,7 +232,7 @@ impl ConsistentSnapshotCoordinator {
     ) -> Result<ConsistentSnapshotReply, Error> {
         let address = self.locate_key(snapshot, key).await?;
         match self.call_store(&address, snapshot, step, self.router.deadline()).await {
-            None => Err(Error::new(Cause::Unavailable, "the store that has this part of the cut does not answer")),
+            None => Err(Error::new(Cause::Unavailable, "the store that holds this part of the snapshot does not respond")),
             Some(ConsistentSnapshotReply::RetryLater(reason)) => Err(Error::new(Cause::Unavailable, reason)),
             Some(ConsistentSnapshotReply::Lost(reason)) => Err(Error::new(Cause::ValueLost, reason)),
             Some(ConsistentSnapshotReply::NotFound) => Err(expired_error()),
@@ -270,7 +270,7 @@ impl ConsistentSnapshotCoordinator {
             };
             let ConsistentSnapshotReply::Page(mut page) = self.call_store_for_key(snapshot, &part.start, step).await?
             else {
-                return Err(Error::unexpected_reply("a cut"));
+                return Err(Error::unexpected_reply("a snapshot request"));
             };
             if order == Order::Descending && *part.start < *page.end && part.reaches_beyond(&page.end) {
                 // The range extends into a later shard that this node did not know, and a descending scan must start in
@@ -343,7 +343,7 @@ impl ConsistentSnapshotCoordinator {
                             .await?
                         {
                             ConsistentSnapshotReply::Effects(effects) => new.insert(effects.into_iter().collect()),
-                            _ => return Err(Error::unexpected_reply("a cut")),
+                            _ => return Err(Error::unexpected_reply("a snapshot request")),
                         }
                     }
                 };
@@ -380,5 +380,5 @@ fn apply_change(old: Option<(Bytes, Option<u64>)>, change: &Change) -> Option<(B
 }
 
 fn expired_error() -> Error {
-    Error::invalid("this cut is over, or never had these keys; begin again with a new one")
+    Error::invalid("this cut has expired, was released, or does not cover these keys; start again with a new one")
 }

@@ -58,7 +58,7 @@ impl SnapshotAttempt {
 
     pub fn incomplete_reason(&self) -> String {
         if self.was_pause_too_short() || self.unresponsive_stores.is_empty() {
-            "a shard has no leader, or it or its store needs more than limits.cut-pause-max".into()
+            "a shard has no leader, or could not finish its writes within limits.cut-pause-max".into()
         } else {
             format!("a shard has no leader, and the stores at {} do not answer", self.unresponsive_stores.join(", "))
         }

@@ -30,7 +30,7 @@ impl ShardViewLocations {
                 shard_views.0.extend(ranges.into_iter().map(|range| (range.start.clone(), (range, address.clone()))));
             }
         }
-        invariant!(shard_views.0.values().is_sorted_by(|(a, _), (b, _)| !a.overlaps(b)), "the pieces of a cut overlap");
+        invariant!(shard_views.0.values().is_sorted_by(|(a, _), (b, _)| !a.overlaps(b)), "shards of a consistent snapshot overlap");
         shard_views
     }
 
@@ -84,7 +84,7 @@ impl ConsistentSnapshotCache {
         {
             self.0.remove(&oldest);
         }
-        assert!(self.0.len() <= CACHED_SNAPSHOTS_MAX.get(), "the cache of cuts is bounded");
+        assert!(self.0.len() <= CACHED_SNAPSHOTS_MAX.get(), "consistent snapshot cache exceeds its limit");
         self.0.entry(snapshot).or_insert_with(|| CachedSnapshot {
             shard_views: Arc::default(),
             last_keep_alive: now,

@@ -180,7 +180,7 @@ impl ConsistentSnapshotCoordinator {
         let was_running = {
             let mut host = lock(&self.host_state);
             if host.waiting.len() >= WAITING_SCANS_MAX {
-                return Err(format!("{WAITING_SCANS_MAX} scans wait for it"));
+                return Err(format!("{WAITING_SCANS_MAX} scans are already waiting for a snapshot"));
             }
             host.waiting.push(WaitingScan { needed, reply });
             std::mem::replace(&mut host.is_task_running, true)

@@ -90,7 +90,7 @@ impl RecoveryCoordinator {
                     Ok(ProphetReply::RetryLater(reason)) => reason,
                     // This member was removed from Prophet, and its node runs only a store.
                     Ok(_) if inventory.has_responded(member.node) => continue,
-                    Ok(_) => "it is no member of Prophet yet".into(),
+                    Ok(_) => "it is not a member of Prophet yet".into(),
                     Err(()) => "it does not answer; start it, or give it up as well".into(),
                 };
                 return Err(Error::new(
@@ -99,7 +99,7 @@ impl RecoveryCoordinator {
                 ));
             }
             let Some((_, survivor)) = longest else {
-                return Err(Error::invalid("no member of Prophet would be left, and without one nothing can go on"));
+                return Err(Error::invalid("no member of Prophet would be left, and a recovery needs at least one"));
             };
             let request = ProphetRequest::CatchUpAndContinueAlone {
                 lost: lost.to_vec(),
@@ -110,7 +110,7 @@ impl RecoveryCoordinator {
                 Ok(ProphetReply::RetryLater(reason)) => {
                     Err(Error::new(Cause::ProphetUnavailable, format!("{}: {reason}", survivor.name)))
                 }
-                _ => Err(Error::new(Cause::ProphetUnavailable, format!("{} still applies its log", survivor.name))),
+                _ => Err(Error::new(Cause::ProphetUnavailable, format!("{} is still applying its log", survivor.name))),
             }
         })
     }
@@ -156,7 +156,7 @@ fn members_after_confirming_loss(
     if let Some(name) = stores.and_then(|stores| inventory.rejoined_member(lost, stores)) {
         return Err(Error::new(
             Cause::ProphetUnavailable,
-            format!("Prophet has no leader. {name} is a member with a folder that is not lost"),
+            format!("Prophet has no leader. {name} has rejoined Prophet with a new data directory, which is not lost"),
         ));
     }
     Ok(inventory.members().cloned().collect())

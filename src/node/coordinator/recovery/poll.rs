@@ -45,7 +45,7 @@ pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<Cluster
         // All other nodes are discovered through this node's own response. Without it, the result would wrongly show no
         // survivors.
         if !has_response {
-            return Err(Error::new(Cause::ProphetUnavailable, "this node does not say what it holds; try again"));
+            return Err(Error::new(Cause::ProphetUnavailable, "this node did not report its own replicas; try again"));
         }
         // Save the discovered stores, because an administrator may have to refer to one that this node did not know.
         router.address_book().update_from_prophet(inventory.knowledge.stores.clone(), Vec::new());
