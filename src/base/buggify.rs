@@ -51,7 +51,7 @@ macro_rules! declare_site {
     ($area:ident, $name:literal, $condition:expr, |$pause:ident| return $value:expr) => {
         $crate::declare_site!(@ $area, $name, Delay, $condition, $pause, { return $value; } {})
     };
-    (@ $area:ident, $name:literal, $effect:ident, $condition:expr, $pause:ident, $struck:block $spared:block) => {{
+    (@ $area:ident, $name:literal, $effect:ident, $condition:expr, $pause:ident, $on_fire:block $otherwise:block) => {{
         const SITE: $crate::buggify::Site = $crate::buggify::Site {
             name: $name,
             area: $crate::probe::Area::$area,
@@ -60,7 +60,7 @@ macro_rules! declare_site {
             line: line!(),
         };
         $crate::probe::submit!(SITE);
-        if $crate::buggify::is_enabled() && $condition && let Some($pause) = $crate::buggify::strike(&SITE) $struck else $spared
+        if $crate::buggify::is_enabled() && $condition && let Some($pause) = $crate::buggify::try_inject(&SITE) $on_fire else $otherwise
     }};
 }
 pub use declare_site as buggify;
@@ -131,7 +131,7 @@ pub fn is_enabled() -> bool {
 
 /// Asks this thread's injectors whether `site` fires now. If so, returns the delay to inject.
 #[doc(hidden)]
-pub fn strike(site: &Site) -> Option<Pause> {
+pub fn try_inject(site: &Site) -> Option<Pause> {
     INJECTORS.with_borrow(|injectors| injectors.iter().find_map(|injector| injector.upgrade()?.try_inject(site)))
 }
 

@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_the_public_path_of_its_module() {
+    fn log_target_is_the_public_path_of_the_module() {
         assert_eq!(target_of!("matrixkv_core::store::snapshot::send"), "matrixkv::store::snapshot::send");
         assert_eq!(target_of!("matrixkv_node::corruption::scrub"), "matrixkv::node::corruption::scrub");
         assert_eq!(target_of!("matrixkv_env"), "matrixkv::env");

@@ -37,7 +37,7 @@ macro_rules! declare_probe {
             line: line!(),
         });
         if $crate::probe::is_listening() && $condition {
-            $crate::probe::reach($situation);
+            $crate::probe::record_hit($situation);
         }
     }};
 }
@@ -55,7 +55,7 @@ macro_rules! declare_probes {
             line: line!(),
         });
         if $crate::probe::is_listening() && $condition {
-            $crate::probe::reach($crate::probe::member_probe_name($title, &$member));
+            $crate::probe::record_hit($crate::probe::member_probe_name($title, &$member));
         }
     }};
 }
@@ -237,7 +237,7 @@ pub fn is_listening() -> bool {
 /// Counts a hit of the probe named `situation`, and notifies the listener.
 #[cold]
 #[doc(hidden)]
-pub fn reach(situation: &'static str) {
+pub fn record_hit(situation: &'static str) {
     COUNTS.with_borrow_mut(|counts| *counts.entry(situation).or_default() += 1);
     LISTENER.get()(situation);
 }

@@ -88,8 +88,8 @@ impl Fields {
     /// Adds a field, unless its `value` equals `missing`, the value that an omitted field decodes to.
     pub fn with<T: PartialEq + Serialize>(mut self, tag: u32, value: &T, missing: &T) -> Fields {
         if value != missing {
-            let place = self.0.partition_point(|(other, _)| *other < tag);
-            self.0.insert(place, (tag, postcard::to_vec(value).expect("our own types encode")));
+            let index = self.0.partition_point(|(other, _)| *other < tag);
+            self.0.insert(index, (tag, postcard::to_vec(value).expect("our own types encode")));
         }
         self
     }

@@ -89,8 +89,8 @@ fn read_line(input: &mut impl BufRead, number: usize) -> io::Result<String> {
     let mut bytes = Vec::new();
     input.take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut bytes)?;
     if bytes.len() > LINE_BYTES_MAX {
-        let why = format!("line {number} is longer than the limit of {} MiB", LINE_BYTES_MAX >> 20);
-        return Err(io::Error::new(ErrorKind::InvalidData, why));
+        let message = format!("line {number} is longer than the limit of {} MiB", LINE_BYTES_MAX >> 20);
+        return Err(io::Error::new(ErrorKind::InvalidData, message));
     }
     // UTF-16 without a BOM is often valid UTF-8, and would produce keys with a zero byte next to each letter.
     if number == 1 && bytes.contains(&0) {
@@ -103,8 +103,8 @@ fn read_line(input: &mut impl BufRead, number: usize) -> io::Result<String> {
 }
 
 fn encoding_error(line: usize) -> io::Error {
-    let why = format!("line {line}: the file is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8");
-    io::Error::new(ErrorKind::InvalidData, why)
+    let message = format!("line {line}: the file is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8");
+    io::Error::new(ErrorKind::InvalidData, message)
 }
 
 /// Replaces a leading `~` in `path` with the home directory. A shell does not expand it in `--cfg=~/x` or inside files.

@@ -18,9 +18,9 @@ use std::{
 /// `const PAGE_ROWS: Threshold<u32> = threshold!("page-rows", 1000);`.
 #[macro_export]
 macro_rules! declare_threshold {
-    ($name:literal, $usual:expr) => {{
-        $crate::probe::submit!($crate::threshold::ThresholdInfo { name: $name, default: $usual as u64 });
-        $crate::threshold::Threshold::new($crate::threshold::ThresholdInfo { name: $name, default: $usual as u64 })
+    ($name:literal, $default:expr) => {{
+        $crate::probe::submit!($crate::threshold::ThresholdInfo { name: $name, default: $default as u64 });
+        $crate::threshold::Threshold::new($crate::threshold::ThresholdInfo { name: $name, default: $default as u64 })
     }};
 }
 pub use declare_threshold as threshold;

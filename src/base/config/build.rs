@@ -15,8 +15,8 @@ pub(super) fn build(settings: &Settings) -> Config {
     config.http_address.clone_from(&settings.http_address);
     config.cluster_keys = config.cluster.paths().filter(|path| settings.is_set(path)).collect();
 
-    let is_of_source = |key| matches!(settings.origin(key), Some(Origin::Explicit(_)));
-    let has_role = is_of_source("prophet.prophet-node") || is_of_source("prophet.external-etcd");
+    let is_explicit = |key| matches!(settings.origin(key), Some(Origin::Explicit(_)));
+    let has_role = is_explicit("prophet.prophet-node") || is_explicit("prophet.external-etcd");
     config.waits_for_replicas = has_role && config.peers.is_empty() && !is_loopback(&config.addr_advertise_raft);
 
     let Config { security, raft, prophet, limits, .. } = &mut config;

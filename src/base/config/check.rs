@@ -46,10 +46,10 @@ impl Config {
 
     /// Returns a warning for each key that has no effect because of other keys.
     pub(super) fn ignored_key_warnings(&self, file_name: &str) -> Vec<Warning> {
-        let ignored = |key: &str, why: &str| Warning::Ignored {
+        let ignored = |key: &str, reason: &str| Warning::Ignored {
             file: file_name.to_owned(),
             key: key.to_owned(),
-            why: why.to_owned(),
+            why: reason.to_owned(),
         };
         let mut warnings = Vec::new();
         if self.bind.is_some() && self.host.is_none() {
@@ -65,10 +65,10 @@ impl Config {
             warnings.push(ignored("security.trusted-networks", "a node with TLS or insecure admits every address"));
         }
         let host = self.host.as_deref().unwrap_or_default();
-        let is_alike = |peer: &&String| peer.starts_with(&format!("{host}.")) || host.starts_with(&format!("{peer}."));
-        if let Some(peer) = self.peers.iter().find(is_alike).filter(|_| !self.prophet.prophet_node) {
-            let why = format!("{host:?} is not among the peers, so this node is a store only; did you mean {peer:?}?");
-            warnings.push(Warning::ambiguous(file_name, "host", why));
+        let is_similar = |peer: &&String| peer.starts_with(&format!("{host}.")) || host.starts_with(&format!("{peer}."));
+        if let Some(peer) = self.peers.iter().find(is_similar).filter(|_| !self.prophet.prophet_node) {
+            let reason = format!("{host:?} is not among the peers, so this node is a store only; did you mean {peer:?}?");
+            warnings.push(Warning::ambiguous(file_name, "host", reason));
         }
         // Do not warn if `peers` is set: a Prophet member then uses the URLs in `external-etcd` to ask the other
         // members whether a cluster already exists.
@@ -174,8 +174,8 @@ fn check_hosts(config: &Config) -> Result<(), InvalidSetting> {
             ));
         }
     }
-    if let Some([twice, _]) = config.peers.array_windows().find(|[one, next]| one == next) {
-        return Err(("peers", quoted(twice), "each host once, in upper or lower case".into()));
+    if let Some([duplicate, _]) = config.peers.array_windows().find(|[one, next]| one == next) {
+        return Err(("peers", quoted(duplicate), "each host once, in upper or lower case".into()));
     }
     let is_listed = config.host.as_ref().is_some_and(|host| config.peers.contains(host));
     if !config.peers.is_empty() && is_listed != config.prophet.prophet_node {
@@ -303,13 +303,13 @@ fn check_dialable(service: &Service<'_>) -> Result<(), InvalidSetting> {
 
 /// Checks that two ports of this node share neither a bind address nor an advertised address.
 fn check_distinct_addresses(earlier: &Service<'_>, later: &Service<'_>) -> Result<(), InvalidSetting> {
-    let taken = |by: &str| format!("an address of its own; {by} has this one");
+    let used_by_message = |by: &str| format!("an address of its own; {by} has this one");
     if addresses_conflict(bare_address(earlier.bind), bare_address(later.bind)) {
-        return Err((later.bind_key, quoted(later.bind), taken(earlier.bind_key)));
+        return Err((later.bind_key, quoted(later.bind), used_by_message(earlier.bind_key)));
     }
     // Client ports need not have an advertised address.
     if !later.advertise.is_empty() && bare_address(earlier.advertise) == bare_address(later.advertise) {
-        return Err((later.advertise_key, quoted(later.advertise), taken(earlier.advertise_key)));
+        return Err((later.advertise_key, quoted(later.advertise), used_by_message(earlier.advertise_key)));
     }
     Ok(())
 }

@@ -169,7 +169,7 @@ impl ClusterSettings {
             return Ok(text.to_owned());
         };
         let written = read(kind, text).map_or_else(|| text.to_owned(), |setting| kind.write(&setting));
-        kind.ambiguity(text).map_or(Ok(written), |why| Err(format!("{key} = {text}: {why}")))
+        kind.ambiguity(text).map_or(Ok(written), |reason| Err(format!("{key} = {text}: {reason}")))
     }
 
     /// Returns a store's effective heartbeat interval. This is the `configured` one, shortened if necessary so that
@@ -212,8 +212,8 @@ fn read(kind: Kind, text: &str) -> Option<Setting> {
 
 /// Returns the error message for a `key` that is not a cluster setting.
 fn unknown_setting_error(key: &str, settings: &ClusterSettings) -> String {
-    let of_a_node = super::KEYS.iter().find(|known| known.path == key || known.name() == key);
-    if let Some(known) = of_a_node {
+    let node_key = super::KEYS.iter().find(|known| known.path == key || known.name() == key);
+    if let Some(known) = node_key {
         return format!("{} belongs to each node and is set in its configuration file", known.path);
     }
     let names: Vec<_> = settings.values().iter().map(|(key, _)| key.name()).collect();
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_proposed_as_every_build_reads_them() {
+    fn proposed_values_are_normalized_for_older_builds() {
         for (key, text, proposed) in [
             ("shard-capacity", "1.5Mi", r#""1536KB""#),
             ("replication.max-peer-down-time", "15S", r#""15s""#),
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn invalid_values_are_rejected_and_change_nothing() {
-        for (key, value, why) in [
+        for (key, value, expected_error) in [
             ("max-replicas", "0", "max-replicas = 0: expected a number from 1 to 9"),
             ("max-replicas", "three", "expected a number from 1 to 9"),
             ("max-replicas", "", "expected a number from 1 to 9"),
@@ -304,7 +304,7 @@ mod tests {
         ] {
             let mut settings = settings();
             let output = settings.set(key, value).unwrap_err();
-            assert!(output.contains(why), "{key} = {value}: {output}");
+            assert!(output.contains(expected_error), "{key} = {value}: {output}");
             assert_eq!(settings, Config::default().cluster);
         }
         let long = format!("[{:?}]", "z".repeat(TEXT_BYTES_MAX));

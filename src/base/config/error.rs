@@ -105,8 +105,8 @@ pub enum Warning {
 }
 
 impl Warning {
-    pub(super) fn ambiguous(file: &str, key: &str, why: String) -> Warning {
-        Warning::Ambiguous { file: file.to_owned(), key: key.to_owned(), why }
+    pub(super) fn ambiguous(file: &str, key: &str, reason: String) -> Warning {
+        Warning::Ambiguous { file: file.to_owned(), key: key.to_owned(), why: reason }
     }
 
     /// Returns whether the warning indicates a likely mistake, in which case `config check` fails.

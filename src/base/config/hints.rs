@@ -9,11 +9,11 @@ use super::keys::KEYS;
 pub(super) fn suggest_key(path: &str) -> Option<&'static str> {
     let path = path.trim().to_lowercase().replace(['_', ' '], "-");
     let name = last_part(&path);
-    let errors_max = (name.len() / 4).min(2);
+    let typos_max = (name.len() / 4).min(2);
     let sections = KEYS.iter().map(|key| key.section()).filter(|section| !section.is_empty());
     let known = KEYS.iter().map(|key| key.path).chain(sections);
     let is_near =
-        |known: &str| strsim::osa_distance(name, known) <= errors_max || name.rsplit('-').eq(known.split('-'));
+        |known: &str| strsim::osa_distance(name, known) <= typos_max || name.rsplit('-').eq(known.split('-'));
     let near = known.filter(|known| is_near(last_part(known)));
     near.min_by_key(|known| strsim::osa_distance(&path, known))
 }
@@ -25,6 +25,6 @@ fn last_part(path: &str) -> &str {
 /// Returns a warning message if `path` begins with a `~` or `$` that a shell would have expanded.
 pub(super) fn unexpanded_path_hint(path: &Path) -> Option<String> {
     let path = path.to_str().filter(|path| path.starts_with(['~', '$']))?;
-    let why = if Path::new(path).exists() { "since it exists there" } else { "since it cannot be expanded" };
-    Some(format!("{path:?} counts as a path in the working folder, {why}; write \"./{path}\" or an absolute path"))
+    let reason = if Path::new(path).exists() { "since it exists there" } else { "since it cannot be expanded" };
+    Some(format!("{path:?} counts as a path in the working folder, {reason}; write \"./{path}\" or an absolute path"))
 }

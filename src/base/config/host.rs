@@ -71,32 +71,32 @@ pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
     }
     normalize(settings);
     let peers = settings.list("peers");
-    let is_chosen = settings.is_set("host");
-    if !is_chosen && peers.is_empty() && (!start.lacks_file || has_role(settings)) {
+    let is_host_explicit = settings.is_set("host");
+    if !is_host_explicit && peers.is_empty() && (!start.lacks_file || has_role(settings)) {
         return;
     }
     let host = find_host(settings, &peers);
     let is_local = is_loopback(&format!("{host}:1"));
-    let (for_nodes, for_clients) = match settings.is_set("bind") {
+    let (node_bind_host, client_bind_host) = match settings.is_set("bind") {
         true => (settings.text("bind"), settings.text("bind")),
         // Bind all interfaces in a container: published ports are forwarded to the container's own address, which may
         // differ from `host`.
         false if start.is_in_image && !is_local => (ALL_INTERFACES.into(), ALL_INTERFACES.into()),
-        false if start.is_in_image && !is_chosen => (host.clone(), ALL_INTERFACES.into()),
+        false if start.is_in_image && !is_host_explicit => (host.clone(), ALL_INTERFACES.into()),
         false => (host.clone(), host.clone()),
     };
     let by_host = || Origin::Derived("host");
     for (bound, advertised, port, scheme) in PORTS {
-        settings.set_if_absent(bound, Setting::Text(format!("{scheme}{for_nodes}:{port}")), by_host());
+        settings.set_if_absent(bound, Setting::Text(format!("{scheme}{node_bind_host}:{port}")), by_host());
         let port = split_address(bare_address(&settings.text(bound))).map_or(port, |(_, port)| port);
         settings.set_if_absent(advertised, Setting::Text(format!("{scheme}{host}:{port}")), by_host());
     }
-    settings.set_if_absent("redis.addr", Setting::Text(format!("{for_clients}:{REDIS_PORT}")), by_host());
-    settings.http_address = Some(format!("{for_clients}:{HTTP_PORT}"));
+    settings.set_if_absent("redis.addr", Setting::Text(format!("{client_bind_host}:{REDIS_PORT}")), by_host());
+    settings.http_address = Some(format!("{client_bind_host}:{HTTP_PORT}"));
     derive_role(settings, &host, &peers);
 
     // A loopback-only node cannot have shared a cluster with other machines, so skip the wait for an existing cluster.
-    let is_alone = has_only_defaults && peers.is_empty() && host == LOOPBACK && for_nodes == LOOPBACK;
+    let is_alone = has_only_defaults && peers.is_empty() && host == LOOPBACK && node_bind_host == LOOPBACK;
     if is_alone && settings.text("prophet.embed-etcd.initial-cluster-state") != "existing" {
         settings.set_if_absent(
             "prophet.founding-wait",
@@ -108,7 +108,7 @@ pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
 
 /// Normalizes the spelling of hosts, so that every node sorts the list of peers into the same order.
 pub(super) fn normalize(settings: &mut Settings) {
-    let plain = |host: &str| match host.parse::<std::net::Ipv6Addr>() {
+    let normalize_host = |host: &str| match host.parse::<std::net::Ipv6Addr>() {
         Ok(address) => format!("[{address}]"),
         Err(_) => host.trim_end_matches('.').to_ascii_lowercase(),
     };
@@ -116,11 +116,11 @@ pub(super) fn normalize(settings: &mut Settings) {
         let Some(origin) = settings.origin(key).cloned() else { continue };
         let setting = match settings.get(key) {
             Setting::List(hosts) => {
-                let mut hosts: Vec<_> = hosts.iter().map(|host| plain(host)).collect();
+                let mut hosts: Vec<_> = hosts.iter().map(|host| normalize_host(host)).collect();
                 hosts.sort();
                 Setting::List(hosts)
             }
-            _ => Setting::Text(plain(&settings.text(key))),
+            _ => Setting::Text(normalize_host(&settings.text(key))),
         };
         settings.set(key, setting, origin);
     }
@@ -133,10 +133,10 @@ fn find_host(settings: &mut Settings, peers: &[String]) -> String {
         return settings.text("host");
     }
     let machine = machine_hostname().to_ascii_lowercase();
-    let own = peers.iter().find(|peer| **peer == machine || peer.split('.').next() == Some(&machine));
-    let is_steady = settings.is_set("host") || own.is_some();
-    settings.set_if_absent("host", Setting::Text(own.unwrap_or(&machine).clone()), Origin::Hostname);
-    let origin = if is_steady { Origin::Derived("host") } else { Origin::Hostname };
+    let own_peer = peers.iter().find(|peer| **peer == machine || peer.split('.').next() == Some(&machine));
+    let is_name_stable = settings.is_set("host") || own_peer.is_some();
+    settings.set_if_absent("host", Setting::Text(own_peer.unwrap_or(&machine).clone()), Origin::Hostname);
+    let origin = if is_name_stable { Origin::Derived("host") } else { Origin::Hostname };
     settings.set_if_absent("prophet.name", settings.get("host"), origin);
     settings.text("host")
 }

@@ -88,12 +88,12 @@ impl Config {
         let keys = ["dir-data", "security.secret-path", "security.ca-path", "security.cert-path", "security.key-path"];
         let paths =
             [Some(&mut self.dir_data), secret_path.as_mut(), ca_path.as_mut(), cert_path.as_mut(), key_path.as_mut()];
-        let doubts = keys.into_iter().zip(paths).filter_map(|(key, path)| {
+        let warnings = keys.into_iter().zip(paths).filter_map(|(key, path)| {
             let path = path?;
             *path = text::expand_home(path);
-            hints::unexpanded_path_hint(path).map(|why| Warning::ambiguous(file, key, why))
+            hints::unexpanded_path_hint(path).map(|reason| Warning::ambiguous(file, key, reason))
         });
-        doubts.collect()
+        warnings.collect()
     }
 }
 

@@ -68,11 +68,11 @@ pub(super) fn hidden_data_dir_warnings(
             }
             Ok(false) | Err(_) => continue,
         };
-        let why = format!(
+        let reason = format!(
             "{source} makes this node use {used:?} instead of {dir:?}, which {state}. With an empty folder a node \
              begins anew, and may found an empty cluster. To use those data, start it without {source}"
         );
-        warnings.push(Warning::Overridden { file: file.into(), key: "dir-data".into(), why });
+        warnings.push(Warning::Overridden { file: file.into(), key: "dir-data".into(), why: reason });
     }
     warnings
 }
@@ -94,8 +94,8 @@ pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings,
         } else {
             continue;
         };
-        let why = format!("{source} sets {} {effect}; start without {source} if that is not meant", value(settings));
-        warnings.push(Warning::Overridden { file: file.into(), key: key.into(), why });
+        let reason = format!("{source} sets {} {effect}; start without {source} if that is not meant", value(settings));
+        warnings.push(Warning::Overridden { file: file.into(), key: key.into(), why: reason });
     }
     warnings
 }

@@ -17,8 +17,8 @@ impl Config {
     /// `settings`.
     pub fn overruled(&self, settings: &ClusterSettings) -> Vec<OverruledSetting> {
         let pairs = self.cluster.values().into_iter().zip(settings.values());
-        let named = pairs.filter(|((key, ours), (_, theirs))| self.cluster_keys.contains(key.path) && ours != theirs);
-        let overruled = named.map(|((key, ours), (_, theirs))| OverruledSetting {
+        let differing = pairs.filter(|((key, ours), (_, theirs))| self.cluster_keys.contains(key.path) && ours != theirs);
+        let overruled = differing.map(|((key, ours), (_, theirs))| OverruledSetting {
             key: key.name(),
             ours: key.kind.write(&ours),
             theirs: key.kind.write(&theirs),
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_keys_that_a_node_sets_are_overruled() {
+    fn only_explicit_settings_are_reported_as_ignored() {
         let text = "prophet.prophet-node = true\nprophet.replication.max-replicas = 1\nreplication.max-peer-down-time = \"30m\"";
         let mut config = Config::parse(text, "cube.toml").unwrap().0;
         let settings = ClusterSettings { leader_limit: 1, shard_capacity: 2048, ..Config::default().cluster };

@@ -49,12 +49,12 @@ impl Settings {
         let table = text
             .parse::<Table>()
             .map_err(|error| ConfigError::Syntax { file: file.to_owned(), message: toml_error(text, &error) })?;
-        let mut walk = TomlWalker { file, settings: Self::default(), warnings: Vec::new(), unknown: Vec::new() };
-        walk.table("", &table)?;
-        if !walk.unknown.is_empty() {
-            return Err(ConfigError::UnknownKeys { file: file.to_owned(), keys: walk.unknown });
+        let mut walker = TomlWalker { file, settings: Self::default(), warnings: Vec::new(), unknown: Vec::new() };
+        walker.table("", &table)?;
+        if !walker.unknown.is_empty() {
+            return Err(ConfigError::UnknownKeys { file: file.to_owned(), keys: walker.unknown });
         }
-        Ok((walk.settings, walk.warnings))
+        Ok((walker.settings, walker.warnings))
     }
 
     /// Replaces the value of a key.
@@ -148,13 +148,13 @@ impl TomlWalker<'_> {
             .then(|| format!("a file expands no variables; the environment sets this key by {}", key.variable()));
         let Some(setting) = key.kind.read(value).filter(|_| ambiguity.is_none()) else {
             let cause = ambiguity.map(String::from).or(unexpanded).or_else(|| value.as_str().and_then(lookalike_hint));
-            let cause = cause.map_or_else(String::new, |why| format!(" ({why})"));
+            let cause = cause.map_or_else(String::new, |reason| format!(" ({reason})"));
             return Err(self.invalid_value(key.path, value, format!("{}{cause}", key.kind)));
         };
         // Warn about an unexpanded `${VARIABLE}` only in names and labels. A path that begins with a variable has its
         // own warning, and split keys may contain any text.
-        if let Some(why) = unexpanded.filter(|_| matches!(key.kind, Kind::Name | Kind::Names | Kind::Labels)) {
-            self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} counts as it stands: {why}")));
+        if let Some(reason) = unexpanded.filter(|_| matches!(key.kind, Kind::Name | Kind::Names | Kind::Labels)) {
+            self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} counts as it stands: {reason}")));
         }
         self.settings.set(key.path, setting, Origin::Explicit(self.file.to_owned()));
         Ok(())

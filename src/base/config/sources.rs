@@ -57,25 +57,25 @@ impl Sources {
     /// Reads and merges all sources, and validates the resulting configuration.
     pub fn load(&self) -> Result<LoadedConfig, ConfigError> {
         let is_in_image = self.variables.get(IN_IMAGE).is_some_and(|value| value == "true");
-        let usual = [DEFAULT_FILE].into_iter().chain(is_in_image.then_some(IMAGE_FILE)).map(PathBuf::from);
+        let default_files = [DEFAULT_FILE].into_iter().chain(is_in_image.then_some(IMAGE_FILE)).map(PathBuf::from);
         // A dangling symlink counts as present, since the user clearly meant that file to be read.
-        let file = self.file.clone().or_else(|| usual.into_iter().find(|path| path.symlink_metadata().is_ok()));
+        let file = self.file.clone().or_else(|| default_files.into_iter().find(|path| path.symlink_metadata().is_ok()));
         let name = file.as_ref().map_or_else(|| "the configuration".into(), |path| path.display().to_string());
         let text = file.as_deref().map(super::read_file).transpose()?.unwrap_or_default();
         let (mut settings, mut warnings) = Settings::read(&text, &name)?;
-        let of_file = settings.clone();
+        let file_settings = settings.clone();
         self.apply(&mut settings, &mut warnings)?;
-        let is_meant = ["host", "peers", "dir-data"].iter().any(|key| settings.is_set(key));
-        if file.is_none() && !is_in_image && !is_meant && !host::has_role(&settings) {
+        let has_node_keys = ["host", "peers", "dir-data"].iter().any(|key| settings.is_set(key));
+        if file.is_none() && !is_in_image && !has_node_keys && !host::has_role(&settings) {
             return Err(ConfigError::Missing { file: DEFAULT_FILE.into() });
         }
-        let has_clean_file = warnings.is_empty() && KEYS.iter().any(|key| of_file.is_set(key.path));
+        let has_clean_file = warnings.is_empty() && KEYS.iter().any(|key| file_settings.is_set(key.path));
         let start = StartContext { lacks_file: file.is_none(), has_clean_file, is_in_image };
         host::derive_keys(&mut settings, start);
         let (mut config, mut warnings) = Config::from_settings(&settings, warnings, &name)?;
         warnings.extend(config.expand_paths(&name));
-        warnings.extend(overrides::hidden_data_dir_warnings(&name, &of_file, &self.variables, start, &settings));
-        warnings.extend(overrides::changed_identity_warnings(&name, of_file, &settings));
+        warnings.extend(overrides::hidden_data_dir_warnings(&name, &file_settings, &self.variables, start, &settings));
+        warnings.extend(overrides::changed_identity_warnings(&name, file_settings, &settings));
         if self.file.is_none() && file.as_deref() == Some(IMAGE_FILE.as_ref()) {
             // Bind all interfaces: published ports are forwarded to the container's address, and a file cannot set
             // `--addr`.
@@ -121,25 +121,25 @@ fn set(
     source: &str,
     warnings: &mut Vec<Warning>,
 ) -> Result<(), ConfigError> {
-    let refusal =
+    let invalid_value =
         |valid| ConfigError::Value { file: source.into(), key: key.path.into(), value: format!("{text:?}"), valid };
     // An env file may have Windows line endings.
     let text = text.trim();
     if text.contains(char::REPLACEMENT_CHARACTER) {
-        return Err(refusal("text in UTF-8".into()));
+        return Err(invalid_value("text in UTF-8".into()));
     }
-    if let Some(why) = key.kind.ambiguity(text) {
-        return Err(refusal(format!("{} ({why})", key.kind)));
+    if let Some(reason) = key.kind.ambiguity(text) {
+        return Err(invalid_value(format!("{} ({reason})", key.kind)));
     }
-    let setting = key.kind.read_text(text).ok_or_else(|| refusal(key.kind.describe_text()))?;
+    let setting = key.kind.read_text(text).ok_or_else(|| invalid_value(key.kind.describe_text()))?;
     // An empty peer list probably comes from an unset shell variable. Each node would then bootstrap its own cluster.
     if key.path == "peers" && setting == Setting::List(Vec::new()) {
-        return Err(refusal("hosts with commas between them; leave it out for a single node".into()));
+        return Err(invalid_value("hosts with commas between them; leave it out for a single node".into()));
     }
     if key.kind == Kind::Labels {
         for pair in text.split(',').filter(|pair| pair.trim_end().ends_with('=')) {
-            let why = format!("the label {:?} has no value", pair.trim().trim_end_matches('='));
-            warnings.push(Warning::Ignored { file: source.into(), key: key.path.into(), why });
+            let reason = format!("the label {:?} has no value", pair.trim().trim_end_matches('='));
+            warnings.push(Warning::Ignored { file: source.into(), key: key.path.into(), why: reason });
         }
     }
     settings.set(key.path, setting, Origin::Explicit(source.into()));

@@ -27,10 +27,10 @@ pub struct NotAUrl(pub String);
 /// Extracts `host:port` from `http://host:port`. The scheme `https` is treated identically, since the section
 /// `[security]` decides whether connections are encrypted.
 pub fn host_port(url: &str) -> Result<String, NotAUrl> {
-    let refused = || NotAUrl(url.to_owned());
-    let rest = SCHEMES.iter().find_map(|scheme| url.strip_prefix(scheme)).ok_or_else(refused)?;
+    let not_a_url = || NotAUrl(url.to_owned());
+    let rest = SCHEMES.iter().find_map(|scheme| url.strip_prefix(scheme)).ok_or_else(not_a_url)?;
     let address = rest.strip_suffix('/').unwrap_or(rest);
-    split_address(address).map(|_| address.to_owned()).ok_or_else(refused)
+    split_address(address).map(|_| address.to_owned()).ok_or_else(not_a_url)
 }
 
 /// Returns the `host:port` of a URL. Any other text is returned unchanged.
@@ -105,9 +105,9 @@ pub(super) fn has_capital_m(text: &str) -> bool {
 /// Parses a duration from user input, such as `15s`, `15S` or `1h 30m`. The ambiguous unit `M` is rejected, and the
 /// error explains what is wrong.
 pub fn parse_user_duration(text: &str) -> Result<Duration, String> {
-    let why = if has_capital_m(text) { MONTH_OR_MINUTE } else { "each number needs a unit: ms, s, m, h or d" };
+    let reason = if has_capital_m(text) { MONTH_OR_MINUTE } else { "each number needs a unit: ms, s, m, h or d" };
     let duration = parse_duration(text).filter(|_| !has_capital_m(text));
-    duration.ok_or_else(|| format!("{text:?} is not a duration such as \"12s 500ms\": {why}"))
+    duration.ok_or_else(|| format!("{text:?} is not a duration such as \"12s 500ms\": {reason}"))
 }
 
 /// Parses a stored duration. Unlike [`parse_user_duration`], this accepts `M` as months, since a setting in Prophet's

@@ -69,7 +69,7 @@ pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, 
         return Ok(None);
     }
     match suggest_security_variable(name, rest) {
-        Some(meant) => Err(ConfigError::UnknownVariable { name: name.escape_debug().to_string(), meant }),
+        Some(suggestion) => Err(ConfigError::UnknownVariable { name: name.escape_debug().to_string(), meant: suggestion }),
         None => Ok(Some(warning(name, rest))),
     }
 }
@@ -90,17 +90,17 @@ fn suggest_security_variable(name: &str, rest: &str) -> Option<String> {
 
 fn warning(name: &str, rest: &str) -> Warning {
     let is_near = |known: &String| strsim::osa_distance(name, known) <= 2 || known.ends_with(&format!("_{rest}"));
-    let meant = variables().filter(is_near).min_by_key(|known| strsim::osa_distance(name, known));
+    let suggestion = variables().filter(is_near).min_by_key(|known| strsim::osa_distance(name, known));
     let file = "the environment".to_owned();
     let key = name.escape_debug().to_string();
-    match meant {
+    match suggestion {
         _ if matches!(rest, "ADDR" | "PORT") => Warning::Ambiguous {
             file,
             key,
             why: "unknown variable, ignored; the flag --addr sets the HTTP address".into(),
         },
-        Some(meant) => {
-            Warning::Ambiguous { file, key, why: format!("unknown variable, ignored; did you mean {meant}?") }
+        Some(suggestion) => {
+            Warning::Ambiguous { file, key, why: format!("unknown variable, ignored; did you mean {suggestion}?") }
         }
         None => Warning::Ignored { file, key, why: "no key has this variable".into() },
     }

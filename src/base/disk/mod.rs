@@ -49,10 +49,10 @@ impl ReadFault {
     }
 
     /// Creates an I/O error that carries this fault and the given message.
-    pub fn error(self, why: String) -> io::Error {
+    pub fn error(self, message: String) -> io::Error {
         match self {
-            ReadFault::WrongBytes => io::Error::new(io::ErrorKind::InvalidData, format!("{why}: {CORRUPTION_SUFFIX}")),
-            ReadFault::Unreadable => io::Error::other(Unreadable(why)),
+            ReadFault::WrongBytes => io::Error::new(io::ErrorKind::InvalidData, format!("{message}: {CORRUPTION_SUFFIX}")),
+            ReadFault::Unreadable => io::Error::other(Unreadable(message)),
         }
     }
 }

@@ -63,8 +63,8 @@ where
         let count = in_use.iter().rposition(|is_in_use| *is_in_use).map_or(0, |last| last + 1);
         let mut row = serializer.serialize_tuple(1 + count)?;
         row.serialize_element(&self.first)?;
-        for place in 0..count {
-            match place {
+        for index in 0..count {
+            match index {
                 0 => row.serialize_element(&self.time),
                 1 => row.serialize_element(&self.fence),
                 2 => row.serialize_element(self.tail),

@@ -66,20 +66,20 @@ impl User {
     /// Returns the position of each pseudo-grant of [`Self::marker_grants`] within the encoded `grants`. The result is
     /// empty if the pseudo-grants come last and in their default order.
     fn find_marker_positions(&self, grants: &[Grant]) -> Vec<usize> {
-        let places: Vec<_> =
-            self.marker_grants().filter_map(|mark| grants.iter().position(|grant| *grant == mark)).collect();
-        if places.iter().copied().eq(self.grants.len()..grants.len()) { Vec::new() } else { places }
+        let positions: Vec<_> =
+            self.marker_grants().filter_map(|marker| grants.iter().position(|grant| *grant == marker)).collect();
+        if positions.iter().copied().eq(self.grants.len()..grants.len()) { Vec::new() } else { positions }
     }
 
     /// Returns the grants as the released encoding lists them: the real grants, with the pseudo-grants that encode
     /// other fields inserted at their recorded positions.
     fn released_grants(&self) -> Vec<Grant> {
-        let place = |nth: usize| self.marker_positions.get(nth).copied().unwrap_or(usize::MAX);
-        let mut marks: Vec<_> = self.marker_grants().enumerate().map(|(nth, mark)| (place(nth), mark)).collect();
-        marks.sort_by_key(|(place, _)| *place);
+        let position_of = |nth: usize| self.marker_positions.get(nth).copied().unwrap_or(usize::MAX);
+        let mut markers: Vec<_> = self.marker_grants().enumerate().map(|(nth, marker)| (position_of(nth), marker)).collect();
+        markers.sort_by_key(|(position, _)| *position);
         let mut grants = self.grants.clone();
-        for (place, mark) in marks {
-            grants.insert(place.min(grants.len()), mark);
+        for (position, marker) in markers {
+            grants.insert(position.min(grants.len()), marker);
         }
         grants
     }

@@ -115,7 +115,7 @@ impl<'de> Visitor<'de> for WriteIdVisitor {
 impl Serialize for RecentWrite {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let write = match *self {
-            RecentWrite::Id(id, judged) => (id, judged),
+            RecentWrite::Id(id, result) => (id, result),
             RecentWrite::Spill => {
                 (WriteId::plain(SPILLED, Scope::Anyone), ConditionResult { is_done: false, version: None })
             }
@@ -126,8 +126,8 @@ impl Serialize for RecentWrite {
 
 impl<'de> Deserialize<'de> for RecentWrite {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<RecentWrite, D::Error> {
-        let (id, judged): (WriteId, ConditionResult) = Deserialize::deserialize(deserializer)?;
-        Ok(if id.hash == SPILLED { RecentWrite::Spill } else { RecentWrite::Id(id, judged) })
+        let (id, result): (WriteId, ConditionResult) = Deserialize::deserialize(deserializer)?;
+        Ok(if id.hash == SPILLED { RecentWrite::Spill } else { RecentWrite::Id(id, result) })
     }
 }
 
@@ -137,7 +137,7 @@ mod tests {
     use crate::wire::{decode, encode};
 
     #[test]
-    fn a_write_whose_hash_is_reserved_gets_another_one() {
+    fn write_id_with_a_reserved_hash_still_round_trips() {
         for hash in [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW] {
             let write =
                 (RecentWrite::Id(WriteId::from_hash(hash), ConditionResult { is_done: true, version: None }), 9_u8);

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovered_shard_replaces_those_that_it_covers() {
+    fn shard_recovered_from_quorum_loss_replaces_covered_shards() {
         let recovered = shard(1, "", "", 1 << 32);
         let layout = Layout::new([&shard(2, "m", "", 2), &recovered]);
         assert_eq!((layout.shards, layout.gaps), (vec![recovered], vec![]));

@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn remaining_range_has_the_key_and_all_later_ones(key in vec(0..3_u8, 0..3), other in vec(0..3_u8, 0..4)) {
+        fn resumed_scan_covers_the_key_and_all_later_keys(key in vec(0..3_u8, 0..3), other in vec(0..3_u8, 0..4)) {
             for order in [Order::Ascending, Order::Descending] {
                 let rest = order.remaining(KeyRange::all(), &order.position_of(key.clone())).unwrap();
                 prop_assert_eq!(rest.contains(&other), order.compare(&key, &other).is_le());

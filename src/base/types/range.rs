@@ -9,16 +9,16 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct KeyRange {
     /// The inclusive start key.
-    #[serde(with = "in_one_piece")]
+    #[serde(with = "as_byte_string")]
     pub start: Vec<u8>,
     /// The exclusive end key, or empty if the range is unbounded.
-    #[serde(with = "in_one_piece")]
+    #[serde(with = "as_byte_string")]
     pub end: Vec<u8>,
 }
 
 /// Serializes a key as one byte string. By default serde copies a `Vec<u8>` byte by byte, which is slow, and most
 /// messages contain a range. postcard encodes both forms identically.
-mod in_one_piece {
+mod as_byte_string {
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub fn serialize<S: Serializer>(key: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
@@ -86,12 +86,12 @@ impl KeyRange {
 
     /// Subtracts the ranges in `removed` from this range, and returns the remaining parts in ascending order. The
     /// ranges in `removed` may overlap.
-    pub fn subtract(&self, mut held: Vec<KeyRange>) -> Vec<KeyRange> {
-        held.retain(|range| range.overlaps(self));
-        held.sort_by(|a, b| a.start.cmp(&b.start));
+    pub fn subtract(&self, mut removed: Vec<KeyRange>) -> Vec<KeyRange> {
+        removed.retain(|range| range.overlaps(self));
+        removed.sort_by(|a, b| a.start.cmp(&b.start));
         let mut rest = Vec::new();
         let mut start = self.start.clone();
-        for range in held {
+        for range in removed {
             if range.start > start {
                 rest.push(KeyRange { start, end: range.start });
             } else if !range.end.is_empty() && range.end <= start {
@@ -157,10 +157,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn split_parts_cover_the_range_exactly_once(cuts in proptest::collection::btree_set(proptest::collection::vec(any::<u8>(), 0..3), 0..6),
+        fn split_parts_cover_the_range_exactly_once(split_keys in proptest::collection::btree_set(proptest::collection::vec(any::<u8>(), 0..3), 0..6),
                                        key in proptest::collection::vec(any::<u8>(), 0..4)) {
-            let cuts: Vec<_> = cuts.into_iter().collect();
-            let ranges = KeyRange::all().split_at_keys(&cuts);
+            let split_keys: Vec<_> = split_keys.into_iter().collect();
+            let ranges = KeyRange::all().split_at_keys(&split_keys);
             prop_assert_eq!(ranges.iter().filter(|range| range.contains(&key)).count(), 1);
             for (i, a) in ranges.iter().enumerate() {
                 for b in &ranges[i + 1..] {
@@ -179,11 +179,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn subtraction_leaves_exactly_the_uncovered_keys(range in any_range(), held in proptest::collection::vec(any_range(), 0..5),
+        fn subtraction_leaves_exactly_the_uncovered_keys(range in any_range(), removed in proptest::collection::vec(any_range(), 0..5),
                                                      key in proptest::collection::vec(0..4_u8, 0..4)) {
-            let rest = range.subtract(held.clone());
-            let is_left = range.contains(&key) && !held.iter().any(|held| held.contains(&key));
-            prop_assert_eq!(rest.iter().filter(|range| range.contains(&key)).count(), usize::from(is_left));
+            let rest = range.subtract(removed.clone());
+            let is_remaining = range.contains(&key) && !removed.iter().any(|removed| removed.contains(&key));
+            prop_assert_eq!(rest.iter().filter(|range| range.contains(&key)).count(), usize::from(is_remaining));
             prop_assert!(rest.windows(2).all(|pair| pair[0].start < pair[1].start));
         }
     }
@@ -191,9 +191,9 @@ mod tests {
     #[test]
     fn long_keys_are_abbreviated() {
         let range = KeyRange { start: b"a\n".to_vec(), end: [vec![b'k'; 1024], b"007".to_vec()].concat() };
-        let shown = format!("{range:?}");
-        assert!(shown.starts_with("[a\\n, kkkk") && shown.ends_with("kkk007 (1027 bytes))"), "{shown}");
-        assert!(shown.len() < 100, "{shown}");
+        let formatted = format!("{range:?}");
+        assert!(formatted.starts_with("[a\\n, kkkk") && formatted.ends_with("kkk007 (1027 bytes))"), "{formatted}");
+        assert!(formatted.len() < 100, "{formatted}");
     }
 
     #[test]

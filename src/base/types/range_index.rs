@@ -36,26 +36,26 @@ impl<W> RangeIndex<W> {
     /// Adds a watcher. `number` must be unique among the watchers of `range`.
     pub fn insert(&mut self, range: &KeyRange, number: u64, watcher: W) {
         let stem = stem(range);
-        let topics = self.by_stem.entry(stem.to_vec()).or_insert_with(|| {
+        let watched_ranges = self.by_stem.entry(stem.to_vec()).or_insert_with(|| {
             *self.stem_lengths.entry(stem.len()).or_default() += 1;
             Vec::with_capacity(1)
         });
-        match topics.iter_mut().find(|topic| topic.range == *range) {
-            Some(topic) => drop(topic.watchers.insert(number, watcher)),
-            None => topics.push(WatchedRange { range: range.clone(), watchers: [(number, watcher)].into() }),
+        match watched_ranges.iter_mut().find(|watched| watched.range == *range) {
+            Some(watched) => drop(watched.watchers.insert(number, watcher)),
+            None => watched_ranges.push(WatchedRange { range: range.clone(), watchers: [(number, watcher)].into() }),
         }
     }
 
     /// Removes a watcher, which must have been inserted before.
     pub fn remove(&mut self, range: &KeyRange, number: u64) {
         let stem = stem(range);
-        let topics = self.by_stem.get_mut(stem).expect("the watcher was inserted");
-        let place = topics.iter().position(|topic| topic.range == *range).expect("the watcher was inserted");
-        topics[place].watchers.remove(&number);
-        if topics[place].watchers.is_empty() {
-            topics.swap_remove(place);
+        let watched_ranges = self.by_stem.get_mut(stem).expect("the watcher was inserted");
+        let index = watched_ranges.iter().position(|watched| watched.range == *range).expect("the watcher was inserted");
+        watched_ranges[index].watchers.remove(&number);
+        if watched_ranges[index].watchers.is_empty() {
+            watched_ranges.swap_remove(index);
         }
-        if topics.is_empty() {
+        if watched_ranges.is_empty() {
             self.by_stem.remove(stem);
             self.stem_lengths.entry(stem.len()).and_modify(|count| *count -= 1);
             self.stem_lengths.retain(|_, count| *count > 0);
@@ -68,13 +68,13 @@ impl<W> RangeIndex<W> {
         let prefixes =
             self.stem_lengths.range(..=start.len()).filter_map(|(length, _)| self.by_stem.get(&start[..*length]));
         let end = if end.is_empty() { Unbounded } else { Excluded(&end[..]) };
-        let inside = self.by_stem.range::<[u8], _>((Excluded(&start[..]), end)).map(|(_, topics)| topics);
-        prefixes.chain(inside).flatten().filter(|topic| topic.range.overlaps(range))
+        let inside = self.by_stem.range::<[u8], _>((Excluded(&start[..]), end)).map(|(_, watched_ranges)| watched_ranges);
+        prefixes.chain(inside).flatten().filter(|watched| watched.range.overlaps(range))
     }
 
     /// Returns all watchers whose ranges overlap `range`.
     pub fn watchers<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a W> {
-        self.overlapping(range).flat_map(|topic| topic.watchers.values())
+        self.overlapping(range).flat_map(|watched| watched.watchers.values())
     }
 }
 
@@ -101,20 +101,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn exactly_the_overlapping_watchers_are_found(ranges in vec((any_range(), any::<bool>()), 0..20), asked in any_range()) {
+        fn exactly_the_overlapping_watchers_are_found(ranges in vec((any_range(), any::<bool>()), 0..20), query in any_range()) {
             let mut index = RangeIndex::default();
             let numbered = || (0..).zip(&ranges);
             numbered().for_each(|(number, (range, _))| index.insert(range, number, number));
             numbered().filter(|(_, (_, stays))| !stays).for_each(|(number, (range, _))| index.remove(range, number));
-            let mut found: Vec<_> = index.watchers(&asked).copied().collect();
+            let mut found: Vec<_> = index.watchers(&query).copied().collect();
             found.sort_unstable();
-            let expected = numbered().filter(|(_, (range, stays))| *stays && range.overlaps(&asked));
+            let expected = numbered().filter(|(_, (range, stays))| *stays && range.overlaps(&query));
             prop_assert_eq!(found, expected.map(|(number, _)| number).collect::<Vec<_>>());
         }
     }
 
     #[test]
-    fn a_key_and_a_prefix_are_their_own_stems() {
+    fn key_and_prefix_ranges_are_indexed_under_their_full_prefix() {
         assert_eq!(stem(&KeyRange::of_prefix(b"jobs/")), b"jobs/");
         assert_eq!(stem(&KeyRange { start: b"job".into(), end: b"job\0".into() }), b"job");
     }

@@ -52,17 +52,17 @@ impl User {
     }
 
     fn rotate(&mut self, token_hash: [u8; 32], now: Duration, keep_old: Duration) -> Result<(), String> {
-        let last_end = now.saturating_add(keep_old);
-        let replaced = OldToken { hash: self.token_hash, expires_at: last_end };
+        let latest_expiry = now.saturating_add(keep_old);
+        let replaced = OldToken { hash: self.token_hash, expires_at: latest_expiry };
         let mut kept = Vec::new();
         for OldToken { hash, expires_at } in self.old_tokens.iter().copied().chain([replaced]) {
-            let end = expires_at.min(last_end);
+            let expiry = expires_at.min(latest_expiry);
             // Skip the new token itself. If the rotation is retried, that token is already the current one, and must
             // not be listed as old.
-            if end > now && hash != token_hash {
+            if expiry > now && hash != token_hash {
                 // Truncate to milliseconds as the stored row does, so that a Prophet member that has reloaded the row
                 // handles the next rotation identically.
-                let expires_at = Duration::from_millis(u64::try_from(end.as_millis()).unwrap_or(u64::MAX));
+                let expires_at = Duration::from_millis(u64::try_from(expiry.as_millis()).unwrap_or(u64::MAX));
                 kept.push(OldToken { hash, expires_at });
             }
         }
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_keeps_the_rights_and_prolongs_no_old_token() {
+    fn rotation_keeps_permissions_and_never_extends_old_tokens() {
         let first = rotated(sample_user(), 1, 100, 60).unwrap();
         assert!(first.role == sample_user().role && first.grants == sample_user().grants);
         assert_eq!(rotated(first.clone(), 1, 110, 60).as_ref(), Ok(&first), "a repetition changes nothing");

@@ -36,13 +36,13 @@ impl Change {
 impl TxnOp {
     /// Returns whether the operation sets a TTL with an absolute expiry, which [`Self::deduct_wait`] would shorten.
     pub fn has_absolute_expiry(&self) -> bool {
-        let in_effect = |effect: &Option<Effect>| {
+        let has_absolute_ttl = |effect: &Option<Effect>| {
             let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
             matches!(change, Some(Change::Put(_, Ttl::Until { .. }) | Change::Keep(Ttl::Until { .. })))
         };
         match self {
-            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.iter().any(|(_, effect)| in_effect(effect)),
-            TxnOp::SettleMany(keys) => keys.iter().any(|(_, (_, effect))| in_effect(effect)),
+            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.iter().any(|(_, effect)| has_absolute_ttl(effect)),
+            TxnOp::SettleMany(keys) => keys.iter().any(|(_, (_, effect))| has_absolute_ttl(effect)),
             _ => self.program().is_some_and(|program| {
                 program.steps().any(|step| matches!(step, Step::Write(_, _, Ttl::Until { .. })))
             }),
@@ -51,7 +51,7 @@ impl TxnOp {
 
     /// Deducts the `waited` milliseconds from each TTL with an absolute expiry that the operation sets.
     pub fn deduct_wait(&mut self, waited: u64) {
-        let in_effect = |effect: &mut Option<Effect>| {
+        let deduct_from = |effect: &mut Option<Effect>| {
             if let Some(Effect { change: Some(change), .. }) = effect {
                 change.deduct_wait(waited);
             }
@@ -61,9 +61,9 @@ impl TxnOp {
                 program.deduct_wait(waited);
             }
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
-                keys.iter_mut().for_each(|(_, effect)| in_effect(effect))
+                keys.iter_mut().for_each(|(_, effect)| deduct_from(effect))
             }
-            TxnOp::SettleMany(keys) => keys.iter_mut().for_each(|(_, (_, effect))| in_effect(effect)),
+            TxnOp::SettleMany(keys) => keys.iter_mut().for_each(|(_, (_, effect))| deduct_from(effect)),
             TxnOp::Read(_)
             | TxnOp::ReadWithTime(_)
             | TxnOp::Lock(_)

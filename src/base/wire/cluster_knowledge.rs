@@ -52,19 +52,19 @@ impl ClusterKnowledge {
             self.policy = other.policy;
         }
         // Find the newer member list: a member added later has a higher id, and starts as a learner before it votes.
-        let last = |members: &[MemberInfo]| {
+        let recency = |members: &[MemberInfo]| {
             (members.iter().map(|member| member.id).max(), members.iter().filter(|member| member.voter).count())
         };
-        if last(&other.members) > last(&self.members) {
+        if recency(&other.members) > recency(&self.members) {
             self.members = other.members;
         }
         self.version = self.version.max(other.version);
         self.shards = newest_descriptors(self.shards.iter().chain(&other.shards)).into_iter().cloned().collect();
         // Sort the records so that the newest one of each store comes last and wins. A store's state only moves from
         // live to lost to removed, and within one state a later run of the node is newer.
-        let age = |store: &StoreInfo| (store.state == StoreState::Removed, store.state.is_gone(), store.incarnation);
+        let recency_key = |store: &StoreInfo| (store.state == StoreState::Removed, store.state.is_gone(), store.incarnation);
         let mut all: Vec<_> = std::mem::take(&mut self.stores).into_iter().chain(other.stores).collect();
-        all.sort_by_key(age);
+        all.sort_by_key(recency_key);
         let by_id: BTreeMap<_, _> = all.into_iter().map(|store| (store.id, store)).collect();
         self.stores = by_id.into_values().collect();
     }

@@ -308,14 +308,14 @@ pub enum OpResult {
 }
 
 impl From<TxnReply> for DataReply {
-    fn from(answer: TxnReply) -> DataReply {
-        DataReply::Done(OpResult::Txn(answer))
+    fn from(reply: TxnReply) -> DataReply {
+        DataReply::Done(OpResult::Txn(reply))
     }
 }
 
 impl From<RangeReply> for DataReply {
-    fn from(answer: RangeReply) -> DataReply {
-        DataReply::Done(OpResult::Range(answer))
+    fn from(reply: RangeReply) -> DataReply {
+        DataReply::Done(OpResult::Range(reply))
     }
 }
 

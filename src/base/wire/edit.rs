@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_grows_up_to_the_limit() {
+    fn append_fails_beyond_the_value_size_limit() {
         let tail = || Edit::Append(Bytes::from_static(b"abc"));
         assert_eq!(tail().apply(None, 8), Ok((Some("abc".into()), 3)));
         assert_eq!(result(tail(), b"12345"), Ok((Some("12345abc".into()), 8)));

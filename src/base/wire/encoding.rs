@@ -73,7 +73,7 @@ impl Form<'_> {
         let Write { ref key, when, ref edit, ttl, id, detail } = *write;
         let key = Borrowed(key);
         if let Some(id) = id {
-            return Form::Idempotent(Idempotent(key, when, write.change_with_id(), ttl, id));
+            return Form::Idempotent(Idempotent(key, when, write.idempotent_change(), ttl, id));
         }
         let is_short = ttl == Ttl::Forever && detail <= WriteDetail::Version;
         match (Change::of(edit), when, detail) {
@@ -130,7 +130,7 @@ impl Write {
     /// whether a write succeeded and its version, so any other result could not be returned to a retry.
     pub fn once(self, name: &[u8]) -> Write {
         // A retry may arrive through a node that runs a different build, so every build must compute the same hash.
-        let hash = xxh3_128(&encode(&(name, self.when, self.change_with_id(), self.ttl)));
+        let hash = xxh3_128(&encode(&(name, self.when, self.idempotent_change(), self.ttl)));
         Write { id: Some(WriteId::from_hash(hash.to_be_bytes())), ..self }
     }
 
@@ -144,11 +144,11 @@ impl Write {
     /// Returns this write with an id derived from its position in a client session. Panics in the same cases as
     /// [`Self::once`].
     pub fn in_session(self, sequence: Sequence) -> Write {
-        let id = WriteId::in_session(sequence, &(&self.key, self.when, self.change_with_id(), self.ttl));
+        let id = WriteId::in_session(sequence, &(&self.key, self.when, self.idempotent_change(), self.ttl));
         Write { id: Some(id), ..self }
     }
 
-    fn change_with_id(&self) -> Change<'_> {
+    fn idempotent_change(&self) -> Change<'_> {
         assert!(self.detail < WriteDetail::OldValue, "a write with an id cannot ask for the old value");
         Change::of(&self.edit).expect("a write with an id is a put or a removal")
     }
@@ -165,23 +165,23 @@ enum OpForm<'a> {
     Split(Key<'a>),
     GetVersioned(Key<'a>),
     Conditional(Conditional<'a>),
-    GetTimed(Key<'a>),
+    GetWithTtl(Key<'a>),
     Update(Update<'a>),
     Idempotent(Idempotent<'a>),
-    ExportTimed(Key<'a>, Option<HeldView>, u32),
+    ExportWithTtls(Key<'a>, Option<HeldView>, u32),
     Txn(Cow<'a, TxnOp>),
     Range(Cow<'a, Box<RangeOp>>),
     ScanKeys(Cow<'a, KeyRange>, u32, u32),
     /// A scan that returns only the number of keys.
     Count(Cow<'a, KeyRange>, u32, u32),
     /// A split that does not pin the new boundary, so Prophet may merge the two shards again.
-    Presplit(Key<'a>),
+    SplitUnpinned(Key<'a>),
     Size(Cow<'a, KeyRange>, u32, u32),
     ReverseScan(Cow<'a, KeyRange>, u32, u32, ScanDetail),
     /// A scan whose page includes its revision, so that it can later be checked for changes. The flag is set for a
     /// descending scan.
-    Part(Cow<'a, KeyRange>, u32, u32, ScanDetail, bool),
-    ScanTimed(Cow<'a, KeyRange>, u32, u32),
+    VerifiableScan(Cow<'a, KeyRange>, u32, u32, ScanDetail, bool),
+    ScanWithTtls(Cow<'a, KeyRange>, u32, u32),
 }
 
 impl Op {
@@ -195,8 +195,8 @@ impl Op {
             OpForm::Range(op) if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. } | RangeOp::Check(_)) => {
                 ClusterVersion::SAFE_DEFAULTS
             }
-            OpForm::ScanTimed(..) | OpForm::ReverseScan(.., ScanDetail::Timed) => ClusterVersion::SAFE_DEFAULTS,
-            OpForm::Part(..) => ClusterVersion::SAFE_DEFAULTS,
+            OpForm::ScanWithTtls(..) | OpForm::ReverseScan(.., ScanDetail::Timed) => ClusterVersion::SAFE_DEFAULTS,
+            OpForm::VerifiableScan(..) => ClusterVersion::SAFE_DEFAULTS,
             _ => ClusterVersion::OLDEST,
         }
     }
@@ -208,7 +208,7 @@ impl OpForm<'_> {
         match op {
             Op::Read(Read { key, detail: ReadDetail::Value }) => OpForm::Get(Borrowed(key)),
             Op::Read(Read { key, detail: ReadDetail::Version }) => OpForm::GetVersioned(Borrowed(key)),
-            Op::Read(Read { key, detail: ReadDetail::Ttl }) => OpForm::GetTimed(Borrowed(key)),
+            Op::Read(Read { key, detail: ReadDetail::Ttl }) => OpForm::GetWithTtl(Borrowed(key)),
             Op::Write(write) => match Form::of(write) {
                 Form::Set(form) => OpForm::Set(form),
                 Form::Delete(form) => OpForm::Delete(form),
@@ -217,7 +217,7 @@ impl OpForm<'_> {
                 Form::Idempotent(form) => OpForm::Idempotent(form),
             },
             Op::Scan { range, rows_max, bytes_max, detail, order, is_part: true } => {
-                OpForm::Part(Borrowed(range), *rows_max, *bytes_max, *detail, *order == Order::Descending)
+                OpForm::VerifiableScan(Borrowed(range), *rows_max, *bytes_max, *detail, *order == Order::Descending)
             }
             Op::Scan { range, rows_max, bytes_max, detail, order: Order::Descending, .. } => {
                 OpForm::ReverseScan(Borrowed(range), *rows_max, *bytes_max, *detail)
@@ -228,16 +228,16 @@ impl OpForm<'_> {
                     ScanDetail::Keys => OpForm::ScanKeys,
                     ScanDetail::Count => OpForm::Count,
                     ScanDetail::Size => OpForm::Size,
-                    ScanDetail::Timed => OpForm::ScanTimed,
+                    ScanDetail::Timed => OpForm::ScanWithTtls,
                 };
                 form(Borrowed(range), *rows_max, *bytes_max)
             }
             Op::Export { from, view, bytes_max, wants_ttls } => {
-                let form = if *wants_ttls { OpForm::ExportTimed } else { OpForm::Export };
+                let form = if *wants_ttls { OpForm::ExportWithTtls } else { OpForm::Export };
                 form(Borrowed(from), *view, *bytes_max)
             }
             Op::Split { key, pins_boundary: true } => OpForm::Split(Borrowed(key)),
-            Op::Split { key, pins_boundary: false } => OpForm::Presplit(Borrowed(key)),
+            Op::Split { key, pins_boundary: false } => OpForm::SplitUnpinned(Borrowed(key)),
             Op::Txn(op) => OpForm::Txn(Borrowed(op)),
             Op::Range(op) => OpForm::Range(Borrowed(op)),
         }
@@ -262,7 +262,7 @@ impl OpForm<'_> {
         match self {
             OpForm::Get(key) => read(key, ReadDetail::Value),
             OpForm::GetVersioned(key) => read(key, ReadDetail::Version),
-            OpForm::GetTimed(key) => read(key, ReadDetail::Ttl),
+            OpForm::GetWithTtl(key) => read(key, ReadDetail::Ttl),
             OpForm::Set(form) => Op::Write(Form::Set(form).into_write()),
             OpForm::Delete(form) => Op::Write(Form::Delete(form).into_write()),
             OpForm::Conditional(form) => Op::Write(Form::Conditional(form).into_write()),
@@ -271,7 +271,7 @@ impl OpForm<'_> {
             OpForm::Scan(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Values),
             OpForm::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
             OpForm::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
-            OpForm::ScanTimed(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Timed),
+            OpForm::ScanWithTtls(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Timed),
             OpForm::Size(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Size),
             OpForm::ReverseScan(range, rows_max, bytes_max, detail) => Op::Scan {
                 range: range.into_owned(),
@@ -281,14 +281,14 @@ impl OpForm<'_> {
                 order: Order::Descending,
                 is_part: false,
             },
-            OpForm::Part(range, rows_max, bytes_max, detail, is_reverse) => {
+            OpForm::VerifiableScan(range, rows_max, bytes_max, detail, is_reverse) => {
                 let order = Order::reversed_if(is_reverse);
                 Op::Scan { range: range.into_owned(), rows_max, bytes_max, detail, order, is_part: true }
             }
             OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
-            OpForm::ExportTimed(from, view, bytes_max) => export(from, view, bytes_max, true),
+            OpForm::ExportWithTtls(from, view, bytes_max) => export(from, view, bytes_max, true),
             OpForm::Split(key) => Op::Split { key: key.into_owned(), pins_boundary: true },
-            OpForm::Presplit(key) => Op::Split { key: key.into_owned(), pins_boundary: false },
+            OpForm::SplitUnpinned(key) => Op::Split { key: key.into_owned(), pins_boundary: false },
             OpForm::Txn(op) => Op::Txn(op.into_owned().into()),
             OpForm::Range(op) => Op::Range(op.into_owned()),
         }
@@ -322,18 +322,18 @@ enum ReplyForm<'a> {
     Unknown(Cow<'a, str>),
     /// The version and the value of a key that was read.
     Versioned(Option<(u64, Value<'a>)>),
-    Judged(ConditionResult),
+    WrittenWithVersion(ConditionResult),
     /// The version, the remaining TTL in milliseconds, and the value of a key that was read.
-    Timed(Option<(u64, Option<u64>, Value<'a>)>),
+    FoundWithTtl(Option<(u64, Option<u64>, Value<'a>)>),
     /// The result of a write, with the old value and the numeric result of the edit.
     Updated(ConditionResult, Cow<'a, Option<Bytes>>, i64),
-    ExportedTimed(Page<'a>, Cow<'a, [(usize, u64)]>),
+    ExportedWithTtls(Page<'a>, Cow<'a, [(usize, u64)]>),
     Txn(Cow<'a, TxnReply>),
     Range(Cow<'a, RangeReply>),
     Counted(u64, Cow<'a, Option<Bytes>>),
     /// The result of a transaction operation, with the shard's Unix time in milliseconds.
-    TxnAt(Cow<'a, TxnReply>, u64),
-    ExportedStamped(Page<'a>, Cow<'a, [(usize, u64)]>, u64),
+    TxnWithTime(Cow<'a, TxnReply>, u64),
+    ExportedWithTtlsAndTime(Page<'a>, Cow<'a, [(usize, u64)]>, u64),
 }
 
 impl ReplyForm<'_> {
@@ -342,7 +342,7 @@ impl ReplyForm<'_> {
             DataReply::Done(OpResult::Found(found, detail)) => ReplyForm::of_found(found.as_ref(), *detail),
             DataReply::Done(OpResult::Written(Written { condition_result, number, old, detail })) => match detail {
                 WriteDetail::Done => ReplyForm::Written,
-                WriteDetail::Version => ReplyForm::Judged(*condition_result),
+                WriteDetail::Version => ReplyForm::WrittenWithVersion(*condition_result),
                 WriteDetail::Number | WriteDetail::OldValue => {
                     ReplyForm::Updated(*condition_result, Borrowed(old), *number)
                 }
@@ -352,25 +352,25 @@ impl ReplyForm<'_> {
             DataReply::Done(OpResult::Exported(Exported { rows, end, next, ttls, stamp })) => {
                 let page = Page(Borrowed(rows), Borrowed(end), Borrowed(next));
                 match (ttls, stamp) {
-                    (Some(ttls), Some(stamp)) => ReplyForm::ExportedStamped(page, Borrowed(ttls), *stamp),
-                    (Some(ttls), None) => ReplyForm::ExportedTimed(page, Borrowed(ttls)),
+                    (Some(ttls), Some(stamp)) => ReplyForm::ExportedWithTtlsAndTime(page, Borrowed(ttls), *stamp),
+                    (Some(ttls), None) => ReplyForm::ExportedWithTtls(page, Borrowed(ttls)),
                     (None, _) => ReplyForm::Exported(page),
                 }
             }
-            DataReply::Done(OpResult::Txn(answer)) => ReplyForm::of_txn(answer),
-            DataReply::Done(OpResult::Range(answer)) => ReplyForm::Range(Borrowed(answer)),
+            DataReply::Done(OpResult::Txn(result)) => ReplyForm::of_txn(result),
+            DataReply::Done(OpResult::Range(result)) => ReplyForm::Range(Borrowed(result)),
             DataReply::Refused(refusal) => ReplyForm::Refused(Borrowed(refusal)),
-            DataReply::Unknown(why) => ReplyForm::Unknown(Borrowed(why)),
+            DataReply::Unknown(reason) => ReplyForm::Unknown(Borrowed(reason)),
         }
     }
 
-    fn of_txn(answer: &TxnReply) -> ReplyForm<'_> {
-        if let TxnReply::Observed(seen) = answer
-            && let Some(unix_time) = seen.first().and_then(|seen| seen.unix_time)
+    fn of_txn(txn_reply: &TxnReply) -> ReplyForm<'_> {
+        if let TxnReply::Observed(keys) = txn_reply
+            && let Some(unix_time) = keys.first().and_then(|key| key.unix_time)
         {
-            return ReplyForm::TxnAt(Borrowed(answer), unix_time);
+            return ReplyForm::TxnWithTime(Borrowed(txn_reply), unix_time);
         }
-        ReplyForm::Txn(Borrowed(answer))
+        ReplyForm::Txn(Borrowed(txn_reply))
     }
 
     fn of_found(found: Option<&Found>, detail: ReadDetail) -> ReplyForm<'_> {
@@ -378,7 +378,7 @@ impl ReplyForm<'_> {
         match detail {
             ReadDetail::Value => ReplyForm::Value(found.map(|(_, _, value)| value)),
             ReadDetail::Version => ReplyForm::Versioned(found.map(|(version, _, value)| (version, value))),
-            ReadDetail::Ttl => ReplyForm::Timed(found),
+            ReadDetail::Ttl => ReplyForm::FoundWithTtl(found),
         }
     }
 
@@ -396,14 +396,14 @@ impl ReplyForm<'_> {
         };
         DataReply::Done(match self {
             ReplyForm::Refused(refusal) => return DataReply::Refused(refusal.into_owned()),
-            ReplyForm::Unknown(why) => return DataReply::Unknown(why.into_owned()),
+            ReplyForm::Unknown(reason) => return DataReply::Unknown(reason.into_owned()),
             ReplyForm::Value(value) => found(value.map(|value| (0, None, value)), ReadDetail::Value),
             ReplyForm::Versioned(versioned) => {
                 found(versioned.map(|(version, value)| (version, None, value)), ReadDetail::Version)
             }
-            ReplyForm::Timed(timed) => found(timed, ReadDetail::Ttl),
+            ReplyForm::FoundWithTtl(timed) => found(timed, ReadDetail::Ttl),
             ReplyForm::Written => OpResult::Written(Written::DONE),
-            ReplyForm::Judged(condition_result) => {
+            ReplyForm::WrittenWithVersion(condition_result) => {
                 OpResult::Written(Written { condition_result, detail: WriteDetail::Version, ..Written::DONE })
             }
             ReplyForm::Updated(condition_result, old, number) => {
@@ -413,15 +413,15 @@ impl ReplyForm<'_> {
             ReplyForm::Rows(rows, next) => OpResult::Rows { rows: rows.into_owned(), next: next.into_owned() },
             ReplyForm::Counted(keys, next) => OpResult::Counted { keys, next: next.into_owned() },
             ReplyForm::Exported(page) => exported(page, None, None),
-            ReplyForm::ExportedTimed(page, ttls) => exported(page, Some(ttls.into_owned()), None),
-            ReplyForm::ExportedStamped(page, ttls, stamp) => exported(page, Some(ttls.into_owned()), Some(stamp)),
-            ReplyForm::Txn(answer) => OpResult::Txn(answer.into_owned()),
-            ReplyForm::TxnAt(answer, unix_time) => {
-                let mut answer = answer.into_owned();
-                answer.set_unix_time(unix_time);
-                OpResult::Txn(answer)
+            ReplyForm::ExportedWithTtls(page, ttls) => exported(page, Some(ttls.into_owned()), None),
+            ReplyForm::ExportedWithTtlsAndTime(page, ttls, stamp) => exported(page, Some(ttls.into_owned()), Some(stamp)),
+            ReplyForm::Txn(result) => OpResult::Txn(result.into_owned()),
+            ReplyForm::TxnWithTime(result, unix_time) => {
+                let mut result = result.into_owned();
+                result.set_unix_time(unix_time);
+                OpResult::Txn(result)
             }
-            ReplyForm::Range(answer) => OpResult::Range(answer.into_owned()),
+            ReplyForm::Range(result) => OpResult::Range(result.into_owned()),
         })
     }
 }
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_keep_their_bytes() {
+    fn request_encodings_match_released_builds() {
         use {Ttl::*, WriteDetail::*};
         let read = |detail| Op::Read(Read { key: "k".into(), detail });
         let op = |when, edit, ttl, detail| Op::Write(write(when, edit, ttl, detail));
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_keep_their_bytes() {
+    fn reply_encodings_match_released_builds() {
         use {DataReply::Done, WriteDetail::*};
         let found = |version, millis_left, detail| {
             Done(OpResult::Found(Some(Found { value: "v".into(), version, millis_left }), detail))
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_round_trip_and_keep_their_form_when_forwarded() {
+    fn writes_round_trip_and_reencode_identically() {
         use WriteDetail::*;
         let mut writes = Vec::new();
         for when in [When::Always, When::Absent, When::Present, When::Version(7)] {

@@ -197,8 +197,8 @@ pub struct MemberInfo {
 
 impl MemberInfo {
     /// Returns this member with its addresses replaced by those of `current`.
-    pub fn with_addresses_of(self, now: &MemberInfo) -> MemberInfo {
-        let MemberInfo { peer_address, client_url, rpc_address, .. } = now.clone();
+    pub fn with_addresses_of(self, current: &MemberInfo) -> MemberInfo {
+        let MemberInfo { peer_address, client_url, rpc_address, .. } = current.clone();
         MemberInfo { peer_address, client_url, rpc_address, ..self }
     }
 }

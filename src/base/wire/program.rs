@@ -15,7 +15,7 @@ pub const KEYS_MAX: usize = 1024;
 pub const LARGE_KEYS_MAX: usize = 65_536;
 /// Limits the bytes that a program's steps may copy to this multiple of the maximum value size, or of 1 MiB if that is
 /// larger.
-const GROWTH_MAX: u64 = 4;
+const COPY_FACTOR_MAX: u64 = 4;
 
 /// An if-then-else transaction, which takes effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,11 +88,11 @@ pub enum Change {
 
 impl Change {
     /// Returns this change with `elapsed` milliseconds deducted from the TTL that it sets, leaving at least one.
-    pub fn after_elapsed(mut self, passed: u64) -> Change {
+    pub fn after_elapsed(mut self, elapsed: u64) -> Change {
         if let Change::Put(_, ttl) | Change::Keep(ttl) = &mut self
             && let Ttl::Millis(millis) | Ttl::Until { millis, .. } = ttl
         {
-            *millis = millis.saturating_sub(passed).max(1);
+            *millis = millis.saturating_sub(elapsed).max(1);
         }
         self
     }
@@ -235,9 +235,9 @@ impl Program {
         let mut after = SmallVec::<Option<usize>, 8>::from_iter(std::iter::repeat_n(None, keys.len()));
         for step in steps.iter().rev() {
             if let Step::Write(key, ..) = step
-                && let Ok(place) = keys.binary_search_by_key(&key, |(key, _)| key)
+                && let Ok(index) = keys.binary_search_by_key(&key, |(key, _)| key)
             {
-                after[place].get_or_insert(later);
+                after[index].get_or_insert(later);
             }
             later += encoded_bytes(step);
         }
@@ -267,16 +267,16 @@ impl Program {
         let steps = if conditions_held { &self.then } else { &self.otherwise };
         let mut results = Vec::with_capacity(steps.len());
         // Limit the total bytes copied: a few short steps could otherwise copy a large value many times.
-        let mut made = 0;
-        let made_max = value_bytes_max.max(1 << 20).saturating_mul(GROWTH_MAX);
-        for (place, step) in steps.iter().enumerate() {
+        let mut copied_bytes = 0;
+        let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPY_FACTOR_MAX);
+        for (index, step) in steps.iter().enumerate() {
             let result = step.run(slots, value_bytes_max);
-            results.push(result.map_err(|why| format!("step {}: {why}", place + 1))?);
+            results.push(result.map_err(|reason| format!("step {}: {reason}", index + 1))?);
             if let Some(key) = step.copied_key() {
-                made += slot(slots, key).found.as_ref().map_or(0, |found| found.value.len() as u64);
+                copied_bytes += slot(slots, key).found.as_ref().map_or(0, |found| found.value.len() as u64);
             }
-            if made > made_max {
-                return Err(format!("the steps get, copy or extend more than {made_max} bytes of values"));
+            if copied_bytes > copied_bytes_max {
+                return Err(format!("the steps get, copy or extend more than {copied_bytes_max} bytes of values"));
             }
         }
         Ok(ProgramResult { conditions_held, results: Some(results) })
@@ -353,8 +353,8 @@ mod tests {
         let a = Some(Found { value: "1".into(), version: 3, millis_left: Some(5) });
         let mut slots =
             [("a", a), ("b", None)].map(|(key, found)| Slot { key: key.into(), found, next_version: 9, change: None });
-        let ran = Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(&mut slots, 2 << 20)?;
-        Ok((ran, slots.into_iter().filter_map(|slot| Some((slot.key, slot.change?))).collect()))
+        let result = Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(&mut slots, 2 << 20)?;
+        Ok((result, slots.into_iter().filter_map(|slot| Some((slot.key, slot.change?))).collect()))
     }
 
     fn write(key: &'static str, edit: Edit, ttl: Ttl) -> Step {

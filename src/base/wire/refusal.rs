@@ -153,21 +153,21 @@ impl From<RefusalCause> for Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         use RefusalCause::*;
-        let why = &self.text;
+        let text = &self.text;
         match &self.cause {
             NotLeader(route) => write!(f, "{} is not led here", route.shard.id),
             StaleEpoch(_) => write!(f, "the shard's range has changed"),
             NoSuchShard(id) => write!(f, "no replica of {id} here"),
-            Overloaded => write!(f, "overloaded: {why}"),
-            DiskFull => write!(f, "disk full: {why}"),
-            Unavailable => write!(f, "not available: {why}"),
-            Invalid | StaleNumber(_) | KeyIsBusy(_) | Lost => f.write_str(why),
+            Overloaded => write!(f, "overloaded: {text}"),
+            DiskFull => write!(f, "disk full: {text}"),
+            Unavailable => write!(f, "not available: {text}"),
+            Invalid | StaleNumber(_) | KeyIsBusy(_) | Lost => f.write_str(text),
             IdempotencyKeyReused => f.write_str(
                 "this Idempotency-Key was used for a different request within the last ten minutes. Retry with the \
                  original request, or use a new Idempotency-Key for a new write",
             ),
             Locked => f.write_str("a transaction has locked the key"),
-            Panicked => write!(f, "the read panicked; this is a bug, please report it: {why}"),
+            Panicked => write!(f, "the read panicked; this is a bug, please report it: {text}"),
         }
     }
 }

@@ -14,9 +14,9 @@ impl Replay {
     pub const BYTES_MAX: usize = 16 << 10;
 
     /// Encodes the results of `program`. Returns `None` if there are none, or if they exceed [`Self::BYTES_MAX`].
-    pub fn new(program: &Program, ran: &ProgramResult) -> Option<Replay> {
+    pub fn new(program: &Program, result: &ProgramResult) -> Option<Replay> {
         let uses = program.sorted_uses();
-        let content = (Vec::from_iter(uses.iter().map(|(key, _)| key)), ran.results.as_ref()?);
+        let content = (Vec::from_iter(uses.iter().map(|(key, _)| key)), result.results.as_ref()?);
         (encoded_bytes(&content) <= Replay::BYTES_MAX).then(|| Replay(encode(&content).into()))
     }
 
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_branch_keeps_its_released_bytes() {
+    fn retry_record_without_results_encodes_like_an_option() {
         let id = Program::default().id(b"name");
         assert_eq!(
             encode(&(RetryRecord::Nothing, RetryRecord::Branch(id, true))),

@@ -59,11 +59,11 @@ mod tests {
         let conditions = vec![("key".into(), Test::When(When::Present))];
         let program = Program { conditions, then: vec![put("value")], otherwise: vec![put("")] };
         let [source, other] = [(); 2].map(|()| Bytes::from(encode(&program)));
-        let sharing = ZeroCopyGuard::of(&source);
-        let [shared, apart] = [&source, &other].map(|bytes| decode::<Program>(bytes).unwrap());
-        drop(sharing);
+        let guard = ZeroCopyGuard::of(&source);
+        let [shared, copied] = [&source, &other].map(|bytes| decode::<Program>(bytes).unwrap());
+        drop(guard);
         let later = decode::<Program>(&source).unwrap();
-        assert_eq!([&shared, &apart, &later], [&program; 3]);
+        assert_eq!([&shared, &copied, &later], [&program; 3]);
         assert!(shared.referenced_keys().all(|key| source.as_ptr_range().contains(&key.as_ptr())));
         drop(shared);
         assert!(source.is_unique() && other.is_unique());

@@ -16,7 +16,7 @@ use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
 /// The number of steps that copy a whole value above which a program may produce far more bytes than its request
 /// contains. See [`TxnOp::may_amplify`].
-const COPIES_MAX: usize = 4;
+const VALUE_COPIES_MAX: usize = 4;
 
 /// Identifies one attempt of a transaction, and the node that coordinates it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -214,13 +214,13 @@ impl TxnOp {
     }
 
     /// Returns the key at `index` in the operation's explicit key list, if it has such a list.
-    fn listed_key(&self, place: usize) -> Option<&Bytes> {
+    fn listed_key(&self, index: usize) -> Option<&Bytes> {
         match self {
-            TxnOp::Read(keys) | TxnOp::ReadWithTime(keys) => keys.get(place).map(|(key, _)| key),
-            TxnOp::Lock(take) => take.keys.get(place).map(|(key, _)| key),
-            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(place).map(|(key, _)| key),
-            TxnOp::SettleMany(keys) => keys.get(place).map(|(key, _)| key),
-            TxnOp::Forget(primaries) => primaries.get(place).map(|(key, _)| key),
+            TxnOp::Read(keys) | TxnOp::ReadWithTime(keys) => keys.get(index).map(|(key, _)| key),
+            TxnOp::Lock(request) => request.keys.get(index).map(|(key, _)| key),
+            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(index).map(|(key, _)| key),
+            TxnOp::SettleMany(keys) => keys.get(index).map(|(key, _)| key),
+            TxnOp::Forget(primaries) => primaries.get(index).map(|(key, _)| key),
             TxnOp::Run(..) | TxnOp::RunSteps(_) | TxnOp::Resolve(_) | TxnOp::Inquire(..) | TxnOp::Commit(..) => None,
         }
     }
@@ -229,9 +229,9 @@ impl TxnOp {
     /// [`TxnOp::Commit`] has locked beforehand.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let locked = if let TxnOp::Commit(.., locked) = self { &locked[..] } else { &[] };
-        let named = self.program().into_iter().flat_map(Program::referenced_keys);
-        let named = named.filter(move |key| locked.binary_search_by_key(key, |(locked, _)| locked).is_err());
-        (0..).map_while(|place| self.listed_key(place)).chain(named)
+        let program_keys = self.program().into_iter().flat_map(Program::referenced_keys);
+        let program_keys = program_keys.filter(move |key| locked.binary_search_by_key(key, |(locked, _)| locked).is_err());
+        (0..).map_while(|index| self.listed_key(index)).chain(program_keys)
     }
 
     /// Returns the total size of the operation's keys and values, in bytes.
@@ -239,7 +239,7 @@ impl TxnOp {
         let values = match self {
             TxnOp::Run(program, _) | TxnOp::RunSteps(program) => return program.bytes(),
             TxnOp::Commit(_, program, locked) => {
-                return program.bytes() + locked.iter().map(|(key, seen)| key.len() + seen.bytes()).sum::<usize>();
+                return program.bytes() + locked.iter().map(|(key, observed)| key.len() + observed.bytes()).sum::<usize>();
             }
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
                 keys.iter().filter_map(|(_, effect)| effect.as_ref()).map(Effect::bytes).sum()
@@ -256,7 +256,7 @@ impl TxnOp {
     pub fn may_amplify(&self) -> bool {
         match self {
             TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
-                program.steps().filter_map(Step::copied_key).nth(COPIES_MAX).is_some()
+                program.steps().filter_map(Step::copied_key).nth(VALUE_COPIES_MAX).is_some()
             }
             TxnOp::Resolve(_) => true,
             _ => false,
@@ -281,7 +281,7 @@ impl TxnOp {
     pub fn may_grow(&self) -> bool {
         match self {
             TxnOp::Run(program, id) => id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes(),
-            TxnOp::Lock(take) => take.may_grow,
+            TxnOp::Lock(request) => request.may_grow,
             TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => !program.only_removes(),
             _ => false,
         }
@@ -332,8 +332,8 @@ impl TxnReply {
     /// Sets the shard's Unix time on each observed key in the response.
     pub fn set_unix_time(&mut self, unix_time: u64) {
         if let TxnReply::Observed(keys) = self {
-            for seen in keys {
-                seen.unix_time = Some(unix_time);
+            for observed in keys {
+                observed.unix_time = Some(unix_time);
             }
         }
     }

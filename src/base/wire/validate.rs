@@ -26,24 +26,24 @@ impl Body {
     /// Returns whether the message is internally consistent, and so is safe to pass to a state machine.
     pub fn is_valid(&self) -> bool {
         match self {
-            Body::Raft(message) => raft(message),
-            Body::RaftBatch(messages) => messages.iter().all(raft),
-            Body::MemberRaft { from, message } => from.as_deref().is_none_or(known_member) && raft(message),
-            Body::MemberAnnouncement { from, .. } => known_member(from),
-            Body::SnapshotChunk(chunk) => raft(&chunk.head),
-            Body::Removed(known) => removal(known),
-            Body::Addresses(own) => store(own),
+            Body::Raft(message) => is_valid_raft_message(message),
+            Body::RaftBatch(messages) => messages.iter().all(is_valid_raft_message),
+            Body::MemberRaft { from, message } => from.as_deref().is_none_or(is_valid_member_with_id) && is_valid_raft_message(message),
+            Body::MemberAnnouncement { from, .. } => is_valid_member_with_id(from),
+            Body::SnapshotChunk(chunk) => is_valid_raft_message(&chunk.head),
+            Body::Removed(removal) => is_valid_removal(removal),
+            Body::Addresses(store) => is_valid_store(store),
             Body::RequestAddresses | Body::Fullness(_) | Body::MemberReplaced(_) => true,
             Body::ChunkAck(_) | Body::Alive { .. } | Body::Confirm(_) | Body::MemberRemoved(_) => true,
             // Limit the sender's wall clock, because the receiver computes a signed offset from it, which must not
             // overflow.
             Body::AliveAt { unix_millis, .. } => *unix_millis < 1 << 60,
             Body::Request { request, .. } => match request {
-                Request::Data(request) => data_request(request),
-                Request::Prophet(request) | Request::RelayedProphet { request, .. } => prophet_request(request),
-                Request::Forward(request) => forward(request),
-                Request::Join(request) => member(&request.member),
-                Request::Restore(question) => store(&question.from),
+                Request::Data(request) => is_valid_data_request(request),
+                Request::Prophet(request) | Request::RelayedProphet { request, .. } => is_valid_prophet_request(request),
+                Request::Forward(request) => is_valid_forward(request),
+                Request::Join(request) => is_valid_member(&request.member),
+                Request::Restore(query) => is_valid_store(&query.from),
                 Request::Routes
                 | Request::GetDataDirVersion
                 | Request::RecordDataDirVersion
@@ -71,40 +71,40 @@ impl Body {
                 Request::ConsistentSnapshot(
                     _,
                     ConsistentSnapshotStep::ChangedKeys { range: keys, .. } | ConsistentSnapshotStep::LockedKeys(keys),
-                ) => range(keys),
+                ) => is_valid_range(keys),
                 Request::ConsistentSnapshot(_, ConsistentSnapshotStep::Rows { keys, .. }) => !keys.is_empty(),
                 Request::ConsistentSnapshot(..) | Request::ReleaseSharedSnapshot(_) => true,
-                Request::AcquireSharedSnapshot(keys) => range(keys),
-                Request::Poll(request) => poll(request),
+                Request::AcquireSharedSnapshot(keys) => is_valid_range(keys),
+                Request::Poll(request) => is_valid_poll(request),
             },
             Body::Response { response, .. } => match response {
-                Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
-                Response::Disk(DiskReply::OrphanedRanges(orphaned_ranges)) => leaderless(orphaned_ranges),
+                Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(is_valid_route),
+                Response::Disk(DiskReply::OrphanedRanges(orphaned_ranges)) => are_valid_leaderless_replicas(orphaned_ranges),
                 Response::Data(_) | Response::Disk(_) | Response::Top(..) | Response::Etcd(_) => true,
                 Response::Telemetry(_) | Response::KnowsPolicy(_) | Response::Stalled | Response::ShardLoad(..) => true,
                 Response::WallClock(..) => true,
-                Response::Restore(answer) => restore_reply(answer),
-                Response::Prophet(reply) => prophet_reply(reply),
-                Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),
+                Response::Restore(reply) => is_valid_restore_reply(reply),
+                Response::Prophet(reply) => is_valid_prophet_reply(reply),
+                Response::Join(JoinReply::Joined { id, .. }) => is_assigned_id(id.0),
                 Response::Join(_) | Response::DataDirVersion(_) | Response::GivenUp | Response::KnowsIssuer(_) => true,
                 Response::HealthReport(health_report) => health_report
                     .store
                     .iter()
-                    .all(|own| own.led_shards.iter().all(heartbeat) && own.leaderless.iter().all(shard)),
+                    .all(|store| store.led_shards.iter().all(is_valid_shard_heartbeat) && store.leaderless.iter().all(is_valid_shard)),
                 Response::Pong | Response::NotForwarded | Response::NoResponse | Response::Traffic(_) => true,
                 Response::ScanCursor(_)
                 | Response::IsTxnActive(_)
                 | Response::LongLocks(_)
                 | Response::ConsistentSnapshot(_) => true,
-                Response::SharedSnapshot(cut) => {
-                    cut.iter().flat_map(|cut| &cut.shard_views).all(|(keys, _)| range(keys))
+                Response::SharedSnapshot(snapshot) => {
+                    snapshot.iter().flat_map(|snapshot| &snapshot.shard_views).all(|(keys, _)| is_valid_range(keys))
                 }
                 Response::Polled(polled) => polled.iter().flatten().all(|polled| {
-                    range(&polled.range)
-                        && !matches!(&polled.outcome, PollOutcome::Elsewhere(Some(known)) if !route(known))
+                    is_valid_range(&polled.range)
+                        && !matches!(&polled.outcome, PollOutcome::Elsewhere(Some(route)) if !is_valid_route(route))
                 }),
-                Response::Inventory(found) => found.replicas.iter().all(shard) && knowledge(&found.knowledge),
-                Response::Routes { routes, stores } => routes.iter().all(route) && stores.iter().all(store),
+                Response::Inventory(found) => found.replicas.iter().all(is_valid_shard) && is_valid_knowledge(&found.knowledge),
+                Response::Routes { routes, stores } => routes.iter().all(is_valid_route) && stores.iter().all(is_valid_store),
             },
         }
     }
@@ -113,53 +113,53 @@ impl Body {
 impl Shard {
     /// Returns whether the shard descriptor is internally consistent.
     pub fn is_valid(&self) -> bool {
-        shard(self)
+        is_valid_shard(self)
     }
 }
 
 /// Returns whether an id, counter or size is within the plausible range.
-fn number(number: u64) -> bool {
+fn is_plausible_number(number: u64) -> bool {
     number < NUMBER_MAX
 }
 
 /// Returns whether `id` is a valid assigned id. Zero means "not yet known".
-fn id(id: u64) -> bool {
-    id != 0 && number(id)
+fn is_assigned_id(id: u64) -> bool {
+    id != 0 && is_plausible_number(id)
 }
 
-fn epoch(epoch: Epoch) -> bool {
-    number(epoch.conf_ver) && number(epoch.version)
+fn is_valid_epoch(epoch: Epoch) -> bool {
+    is_plausible_number(epoch.conf_ver) && is_plausible_number(epoch.version)
 }
 
-fn range(range: &KeyRange) -> bool {
+fn is_valid_range(range: &KeyRange) -> bool {
     range.end.is_empty() || range.start < range.end
 }
 
-fn forward(Forward { request, .. }: &Forward) -> bool {
+fn is_valid_forward(Forward { request, .. }: &Forward) -> bool {
     match request {
         Forwarded::Ping | Forwarded::KnowsIssuer(_) | Forwarded::Etcd(_) => true,
-        Forwarded::Data(request) => data_request(request),
-        Forwarded::Prophet(request) => prophet_request(request),
-        Forwarded::Poll(request) => poll(request),
+        Forwarded::Data(request) => is_valid_data_request(request),
+        Forwarded::Prophet(request) => is_valid_prophet_request(request),
+        Forwarded::Poll(request) => is_valid_poll(request),
     }
 }
 
-fn poll(Poll { spans, .. }: &Poll) -> bool {
-    spans.len() <= Poll::SPANS_MAX && spans.iter().all(|span| range(&span.range))
+fn is_valid_poll(Poll { spans, .. }: &Poll) -> bool {
+    spans.len() <= Poll::SPANS_MAX && spans.iter().all(|span| is_valid_range(&span.range))
 }
 
-fn data_request(DataRequest { epoch: known, op, .. }: &DataRequest) -> bool {
-    epoch(*known) && operation(op)
+fn is_valid_data_request(DataRequest { epoch, op, .. }: &DataRequest) -> bool {
+    is_valid_epoch(*epoch) && is_valid_op(op)
 }
 
-fn operation(op: &Op) -> bool {
+fn is_valid_op(op: &Op) -> bool {
     match op {
         // An empty scan is a valid request.
         Op::Scan { range, .. } => range.end.is_empty() || range.start <= range.end,
-        Op::Txn(op) => transaction(op),
+        Op::Txn(op) => is_valid_txn_op(op),
         Op::Range(op) => match &**op {
-            RangeOp::List { range: own, .. } | RangeOp::Delete(own) => range(own),
-            RangeOp::Check(span) => range(&span.range),
+            RangeOp::List { range, .. } | RangeOp::Delete(range) => is_valid_range(range),
+            RangeOp::Check(span) => is_valid_range(&span.range),
             RangeOp::Merge(_) | RangeOp::Absorb { .. } => true,
             RangeOp::RaiseGeneration { generation, .. } => *generation <= RangeOp::GENERATION_MAX,
         },
@@ -169,7 +169,7 @@ fn operation(op: &Op) -> bool {
 
 /// Validates a transaction operation. The key limits allow one extra key for the primary lock, which must not be among
 /// the keys that a [`TxnOp::Decide`] settles.
-fn transaction(op: &TxnOp) -> bool {
+fn is_valid_txn_op(op: &TxnOp) -> bool {
     let are_keys_valid =
         |max: usize| op.keys().is_sorted_by(|a, b| a < b) && (1..=max + 1).contains(&op.keys().count());
     match op {
@@ -180,7 +180,7 @@ fn transaction(op: &TxnOp) -> bool {
         }
         TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=KEYS_MAX).contains(&keys.len()),
         TxnOp::Decide(owner, _) => are_keys_valid(LARGE_KEYS_MAX) && op.keys().all(|key| *key != owner.primary),
-        TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) => number(owner.id.number),
+        TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) => is_plausible_number(owner.id.number),
         TxnOp::Commit(owner, program, locked) => {
             let keys = program.sorted_uses();
             // The locked keys must form a prefix and a suffix of the program's sorted keys.
@@ -192,124 +192,124 @@ fn transaction(op: &TxnOp) -> bool {
     }
 }
 
-fn shard(Shard { id: own_id, range: own, epoch: known, peers }: &Shard) -> bool {
+fn is_valid_shard(Shard { id, range, epoch, peers }: &Shard) -> bool {
     let (replicas, stores): (BTreeSet<_>, BTreeSet<_>) = peers.iter().map(|peer| (peer.replica, peer.store)).unzip();
-    let each_once = !peers.is_empty() && replicas.len() == peers.len() && stores.len() == peers.len();
-    each_once && peers.iter().all(|peer| id(peer.replica.0)) && id(own_id.0) && range(own) && epoch(*known)
+    let are_peers_distinct = !peers.is_empty() && replicas.len() == peers.len() && stores.len() == peers.len();
+    are_peers_distinct && peers.iter().all(|peer| is_assigned_id(peer.replica.0)) && is_assigned_id(id.0) && is_valid_range(range) && is_valid_epoch(*epoch)
 }
 
-fn route(route: &ShardRoute) -> bool {
-    shard(&route.shard) && number(route.term)
+fn is_valid_route(route: &ShardRoute) -> bool {
+    is_valid_shard(&route.shard) && is_plausible_number(route.term)
 }
 
 /// Validates a raft message. The shard id may be zero, which denotes Prophet's own group.
-fn raft(message: &RaftMessage) -> bool {
-    let RaftMessage { shard, from, to, epoch: known, range: own, .. } = message;
-    let names_both = id(from.replica.0) && id(to.replica.0);
-    names_both && number(shard.0) && epoch(*known) && own.as_ref().is_none_or(range)
+fn is_valid_raft_message(message: &RaftMessage) -> bool {
+    let RaftMessage { shard, from, to, epoch, range, .. } = message;
+    let has_replica_ids = is_assigned_id(from.replica.0) && is_assigned_id(to.replica.0);
+    has_replica_ids && is_plausible_number(shard.0) && is_valid_epoch(*epoch) && range.as_ref().is_none_or(is_valid_range)
 }
 
-fn removal(Removal { shard, replica, epoch: known }: &Removal) -> bool {
-    id(shard.0) && id(replica.0) && epoch(*known)
+fn is_valid_removal(Removal { shard, replica, epoch }: &Removal) -> bool {
+    is_assigned_id(shard.0) && is_assigned_id(replica.0) && is_valid_epoch(*epoch)
 }
 
-fn order(ShardOrder { conf_ver, step, .. }: &ShardOrder) -> bool {
+fn is_valid_shard_order(ShardOrder { conf_ver, step, .. }: &ShardOrder) -> bool {
     let (ShardStep::Put(peer) | ShardStep::Remove(peer) | ShardStep::TransferLeader(peer)) = step;
-    number(*conf_ver) && id(peer.replica.0)
+    is_plausible_number(*conf_ver) && is_assigned_id(peer.replica.0)
 }
 
-fn store(store: &StoreInfo) -> bool {
+fn is_valid_store(store: &StoreInfo) -> bool {
     let StoreInfo { id, capacity, available, shard_count, leader_count, labels, .. } = store;
     let texts = [&store.name, &store.raft_address, &store.client_address];
     let texts = texts.into_iter().chain(labels.iter().flat_map(|(name, value)| [name, value]));
     let texts = texts.chain(if let super::EtcdPort::At(url) = &store.etcd_port { Some(url) } else { None });
-    [id.0, *capacity, *available, *shard_count, *leader_count].into_iter().all(number) && are_short(texts)
+    [id.0, *capacity, *available, *shard_count, *leader_count].into_iter().all(is_plausible_number) && are_within_text_limit(texts)
 }
 
-fn member(member: &MemberInfo) -> bool {
+fn is_valid_member(member: &MemberInfo) -> bool {
     let MemberInfo { name, peer_address, client_url, rpc_address, .. } = member;
-    number(member.id.0) && are_short([name, peer_address, client_url, rpc_address])
+    is_plausible_number(member.id.0) && are_within_text_limit([name, peer_address, client_url, rpc_address])
 }
 
 /// Validates a member that must already have an id. Only a node that is still joining has none.
-fn known_member(info: &MemberInfo) -> bool {
-    id(info.id.0) && member(info)
+fn is_valid_member_with_id(info: &MemberInfo) -> bool {
+    is_assigned_id(info.id.0) && is_valid_member(info)
 }
 
 /// Returns whether the total length of `texts` is within [`TEXT_BYTES_MAX`].
-fn are_short<'a>(texts: impl IntoIterator<Item = &'a String>) -> bool {
+fn are_within_text_limit<'a>(texts: impl IntoIterator<Item = &'a String>) -> bool {
     texts.into_iter().map(String::len).sum::<usize>() <= TEXT_BYTES_MAX
 }
 
-fn heartbeat(heartbeat: &ShardHeartbeat) -> bool {
-    route(&heartbeat.route) && number(heartbeat.size)
+fn is_valid_shard_heartbeat(heartbeat: &ShardHeartbeat) -> bool {
+    is_valid_route(&heartbeat.route) && is_plausible_number(heartbeat.size)
 }
 
-fn knowledge(ClusterKnowledge { stores, shards, members, policy, .. }: &ClusterKnowledge) -> bool {
-    let are_stores_valid = stores.iter().all(|known| id(known.id.0) && store(known));
-    let are_members_valid = members.iter().all(known_member);
+fn is_valid_knowledge(ClusterKnowledge { stores, shards, members, policy, .. }: &ClusterKnowledge) -> bool {
+    let are_stores_valid = stores.iter().all(|store| is_assigned_id(store.id.0) && is_valid_store(store));
+    let are_members_valid = members.iter().all(is_valid_member_with_id);
     are_stores_valid
         && are_members_valid
-        && shards.iter().all(shard)
-        && policy.as_ref().is_none_or(|policy| number(policy.stamp))
+        && shards.iter().all(is_valid_shard)
+        && policy.as_ref().is_none_or(|policy| is_plausible_number(policy.stamp))
 }
 
-fn restore_reply(answer: &RestoreQueryReply) -> bool {
-    match answer {
+fn is_valid_restore_reply(reply: &RestoreQueryReply) -> bool {
+    match reply {
         RestoreQueryReply::NotWaiting(_) | RestoreQueryReply::NameAlreadyUsed(_) => true,
         RestoreQueryReply::Waiting(report) => {
-            report.callers.iter().chain([&report.store]).all(store)
-                && report.replicas.iter().all(shard)
-                && report.member.iter().all(|(info, _)| member(info))
-                && knowledge(&report.knowledge)
-                && number(report.last_id)
+            report.callers.iter().chain([&report.store]).all(is_valid_store)
+                && report.replicas.iter().all(is_valid_shard)
+                && report.member.iter().all(|(info, _)| is_valid_member(info))
+                && is_valid_knowledge(&report.knowledge)
+                && is_plausible_number(report.last_id)
         }
-        RestoreQueryReply::Decided(_, plan) => known_member(&plan.survivor) && knowledge(&plan.knowledge),
+        RestoreQueryReply::Decided(_, plan) => is_valid_member_with_id(&plan.survivor) && is_valid_knowledge(&plan.knowledge),
     }
 }
 
-fn leaderless(replicas: &[LeaderlessReplica]) -> bool {
+fn are_valid_leaderless_replicas(replicas: &[LeaderlessReplica]) -> bool {
     replicas.len() <= LeaderlessReplica::MAX
-        && replicas.iter().all(|replica| shard(&replica.shard) && id(replica.replica.0))
+        && replicas.iter().all(|replica| is_valid_shard(&replica.shard) && is_assigned_id(replica.replica.0))
 }
 
-fn store_orders(orders: &StoreOrders) -> bool {
+fn is_valid_store_orders(orders: &StoreOrders) -> bool {
     let recovered = orders.recover.iter().flat_map(|recovery| &recovery.new_shards);
     let mut shards = orders.create.iter().chain(recovered);
-    orders.stores.iter().all(store) && orders.members.iter().all(member) && shards.all(shard)
+    orders.stores.iter().all(is_valid_store) && orders.members.iter().all(is_valid_member) && shards.all(is_valid_shard)
 }
 
-fn prophet_request(request: &ProphetRequest) -> bool {
+fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
     match request {
-        ProphetRequest::Register(info) => store(info),
-        ProphetRequest::StoreHeartbeat(heartbeat) => store(&heartbeat.info) && leaderless(&heartbeat.leaderless),
+        ProphetRequest::Register(info) => is_valid_store(info),
+        ProphetRequest::StoreHeartbeat(heartbeat) => is_valid_store(&heartbeat.info) && are_valid_leaderless_replicas(&heartbeat.leaderless),
         ProphetRequest::StoreHeartbeatWithOrphans(heartbeat, orphaned_ranges) => {
-            store(&heartbeat.info) && leaderless(&heartbeat.leaderless) && leaderless(orphaned_ranges)
+            is_valid_store(&heartbeat.info) && are_valid_leaderless_replicas(&heartbeat.leaderless) && are_valid_leaderless_replicas(orphaned_ranges)
         }
-        ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(heartbeat),
-        ProphetRequest::CatchUpAndContinueAlone { knowledge: known, .. } => knowledge(known),
-        ProphetRequest::SlowStores(Some(condition)) => condition.delays.iter().all(|delay| number(delay.as_secs())),
+        ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(is_valid_shard_heartbeat),
+        ProphetRequest::CatchUpAndContinueAlone { knowledge, .. } => is_valid_knowledge(knowledge),
+        ProphetRequest::SlowStores(Some(condition)) => condition.delays.iter().all(|delay| is_plausible_number(delay.as_secs())),
         ProphetRequest::Activity(activity) => {
             let Activity { requests, samples, idle_shards, .. } = &**activity;
-            number(*requests) && samples.len() <= Activity::SAMPLES_MAX && idle_shards.len() <= Activity::IDLE_MAX
+            is_plausible_number(*requests) && samples.len() <= Activity::SAMPLES_MAX && idle_shards.len() <= Activity::IDLE_MAX
         }
         _ => true,
     }
 }
 
-fn prophet_reply(reply: &ProphetReply) -> bool {
+fn is_valid_prophet_reply(reply: &ProphetReply) -> bool {
     match reply {
-        ProphetReply::Store(orders) => store_orders(orders),
+        ProphetReply::Store(orders) => is_valid_store_orders(orders),
         ProphetReply::StoreWithServedKeys(orders, served) => {
-            store_orders(orders) && served.iter().all(|keys| range(&keys.range))
+            is_valid_store_orders(orders) && served.iter().all(|keys| is_valid_range(&keys.range))
         }
         ProphetReply::Cluster { routes, stores, members, .. } => {
-            routes.iter().all(route) && stores.iter().all(store) && members.iter().all(member)
+            routes.iter().all(is_valid_route) && stores.iter().all(is_valid_store) && members.iter().all(is_valid_member)
         }
-        ProphetReply::Shards { orders, .. } => orders.iter().all(order),
-        ProphetReply::Knowledge(known) => knowledge(known),
-        ProphetReply::Removed(removals) => removals.iter().all(removal),
-        ProphetReply::SplitIds { shard, replicas } => id(shard.0) && replicas.iter().all(|replica| id(replica.0)),
+        ProphetReply::Shards { orders, .. } => orders.iter().all(is_valid_shard_order),
+        ProphetReply::Knowledge(knowledge) => is_valid_knowledge(knowledge),
+        ProphetReply::Removed(removals) => removals.iter().all(is_valid_removal),
+        ProphetReply::SplitIds { shard, replicas } => is_assigned_id(shard.0) && replicas.iter().all(|replica| is_assigned_id(replica.0)),
         _ => true,
     }
 }

@@ -102,7 +102,7 @@ impl ChangeEvent {
     pub fn bytes(&self) -> usize {
         self.key.len()
             + match &self.kind {
-                ChangeKind::Put { value: more, .. } | ChangeKind::DeleteRange(more) => more.len(),
+                ChangeKind::Put { value: bytes, .. } | ChangeKind::DeleteRange(bytes) => bytes.len(),
                 ChangeKind::Delete | ChangeKind::Expire => 0,
             }
     }

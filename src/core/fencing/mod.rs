@@ -48,7 +48,7 @@ const OBJECTOR_HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_IGNORED_AFTER: Duration = Duration::from_secs(3);
 /// If a peer sends nothing for this long, the time that it has spent waiting for the handshake is reset. The peer was
 /// probably down, so it should not be reported as ignored.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const PENDING_RESET_AFTER: Duration = Duration::from_secs(30);
 /// The time after its last message for which an ignored peer is still reported.
 const REPORT_IGNORED_FOR: Duration = Duration::from_secs(15);
 /// The maximum number of peers, counting each of their runs separately, whose handshake state is kept. An evicted peer
@@ -161,9 +161,9 @@ struct HandshakeState {
     proven_version: Option<DataDirVersion>,
     /// Since when the peer has been sending messages without completing the handshake. Reset after a long silence, and
     /// `None` once the handshake is complete.
-    waits_since: Option<Instant>,
+    pending_since: Option<Instant>,
     /// The arrival time of the peer's last message that went through [`Fencing::step`].
-    heard_at: Instant,
+    last_message_at: Instant,
     /// When this node last sent handshake messages to the peer, for rate limiting.
     last_handshake_at: Option<Instant>,
     /// The reason for ignoring the peer that was last reported in [`FencingDecision::newly_ignored`].
@@ -172,25 +172,25 @@ struct HandshakeState {
 
 impl HandshakeState {
     fn record_message(&mut self, now: Instant, store: StoreId) {
-        if self.waits_since.is_none() || now.since(self.heard_at) > SILENCE_MAX {
-            self.waits_since = Some(now);
+        if self.pending_since.is_none() || now.since(self.last_message_at) > PENDING_RESET_AFTER {
+            self.pending_since = Some(now);
             self.reported = None;
         }
-        self.heard_at = now;
+        self.last_message_at = now;
         self.store = store;
     }
 
     fn waited(&self) -> Duration {
-        self.waits_since.map_or(Duration::ZERO, |since| self.heard_at.since(since))
+        self.pending_since.map_or(Duration::ZERO, |since| self.last_message_at.since(since))
     }
 
     fn has_objected(&self) -> bool {
         matches!(self.verdict, HandshakeVerdict::Objects(_))
     }
 
-    fn record_objection(&mut self, refusal: FenceReason) {
+    fn record_objection(&mut self, fence_reason: FenceReason) {
         if !self.has_objected() {
-            self.verdict = HandshakeVerdict::Objects(refusal);
+            self.verdict = HandshakeVerdict::Objects(fence_reason);
             // Reset the rate limit, so that the peer must prove its own data directory immediately. Its rejection
             // counts only after that proof.
             self.last_handshake_at = None;
@@ -209,17 +209,17 @@ pub struct Fencing {
 impl Fencing {
     /// Starts from the state that the node `saved` before its restart. `fence_reason` is the reason why the node was
     /// barred from the cluster then, or `None` if it was not, or if `disown-incarnation` overrides that reason.
-    pub fn new(local: LocalDataDir, saved: &SavedVersions, refusal: Option<FenceReason>) -> Fencing {
+    pub fn new(local: LocalDataDir, saved: &SavedVersions, fence_reason: Option<FenceReason>) -> Fencing {
         let incarnation = local.versions.last().expect("each run has a version").incarnation;
-        Fencing { local, incarnation, state: FencingState::new(saved, refusal), handshakes: BTreeMap::new() }
+        Fencing { local, incarnation, state: FencingState::new(saved, fence_reason), handshakes: BTreeMap::new() }
     }
 
     /// Returns whether a message can take the fast path: it is not a handshake message, and its sender has completed
     /// the handshake and is still part of the cluster. All other messages must go through [`Self::step`].
     #[inline]
     pub fn accepts_on_fast_path(&mut self, caller: &Caller, body: &Body) -> bool {
-        let contact = self.handshakes.get(&(caller.node, caller.incarnation));
-        contact.is_some_and(|contact| contact.waits_since.is_none())
+        let peer = self.handshakes.get(&(caller.node, caller.incarnation));
+        peer.is_some_and(|peer| peer.pending_since.is_none())
             && self.state.fence_reason.is_none()
             && HandshakeMessage::read(body, caller.node, self.local.node).is_none()
             && (self.is_self(caller) || self.state.advance(caller))
@@ -231,15 +231,15 @@ impl Fencing {
             return FencingDecision::default();
         }
         let key = (caller.node, caller.incarnation);
-        let mut contact = self.handshakes.remove(&key).unwrap_or_default();
-        contact.record_message(now, caller.store);
+        let mut peer = self.handshakes.remove(&key).unwrap_or_default();
+        peer.record_message(now, caller.store);
         let status = CallerStatus { is_gone: status.is_gone && !self.is_self(caller), ..*status };
-        let decision = self.decide(caller, &status, body, &mut contact);
+        let decision = self.decide(caller, &status, body, &mut peer);
         if self.handshakes.len() >= HANDSHAKES_MAX {
-            let oldest = self.handshakes.iter().min_by_key(|(_, contact)| contact.heard_at).map(|(key, _)| *key);
+            let oldest = self.handshakes.iter().min_by_key(|(_, peer)| peer.last_message_at).map(|(key, _)| *key);
             self.handshakes.remove(&oldest.expect("the table is full"));
         }
-        self.handshakes.insert(key, contact);
+        self.handshakes.insert(key, peer);
         decision
     }
 
@@ -248,35 +248,35 @@ impl Fencing {
         caller: &Caller,
         status: &CallerStatus,
         body: &Body,
-        contact: &mut HandshakeState,
+        peer: &mut HandshakeState,
     ) -> FencingDecision {
         probe!(Fencing, status.is_gone, "a store that is gone calls a node that knows it");
         let handshake = HandshakeMessage::read(body, caller.node, self.local.node);
         let mut decision = match handshake {
-            Some(handshake) => self.on_handshake(caller, status, handshake, contact),
+            Some(handshake) => self.on_handshake(caller, status, handshake, peer),
             None => FencingDecision::default(),
         };
         // Do not wait for the peer to accept this node's data directory if that check is unnecessary. A directory in
         // its first run cannot be a stale copy, and a caller without a store may be a tool that does not take part in
         // handshakes.
         if self.local.versions.len() == 1 || caller.store.is_none() || self.is_self(caller) {
-            contact.verdict.accept();
+            peer.verdict.accept();
         }
-        let is_trusted = self.trusts(caller, status, contact);
-        if let HandshakeVerdict::Objects(refusal) = contact.verdict
+        let is_trusted = self.trusts(caller, status, peer);
+        if let HandshakeVerdict::Objects(fence_reason) = peer.verdict
             && must_obey_objection(status, is_trusted)
         {
-            self.state.fence_reason = Some(refusal);
-            return FencingDecision { disposition: Disposition::Exit(refusal), ..FencingDecision::default() };
+            self.state.fence_reason = Some(fence_reason);
+            return FencingDecision { disposition: Disposition::Exit(fence_reason), ..FencingDecision::default() };
         }
-        let is_agreed = is_trusted && contact.verdict == HandshakeVerdict::Accepts;
+        let is_agreed = is_trusted && peer.verdict == HandshakeVerdict::Accepts;
         planted!(AdmitUnproven | SaveAddressesLate, let is_agreed = true);
         decision.is_admitted = is_agreed && !status.is_gone;
         if decision.is_admitted {
-            contact.waits_since = None;
-            contact.reported = None;
+            peer.pending_since = None;
+            peer.reported = None;
         } else {
-            self.send_handshake(caller, status, contact, &mut decision);
+            self.send_handshake(caller, status, peer, &mut decision);
         }
         if handshake.is_some() {
             return decision;
@@ -286,7 +286,7 @@ impl Fencing {
         }
         if decision.is_admitted {
             decision.disposition = Disposition::Deliver;
-        } else if !status.is_gone && !contact.has_objected() {
+        } else if !status.is_gone && !peer.has_objected() {
             decision.disposition = Disposition::Hold;
         }
         decision
@@ -297,17 +297,17 @@ impl Fencing {
         caller: &Caller,
         status: &CallerStatus,
         handshake: HandshakeMessage,
-        contact: &mut HandshakeState,
+        peer: &mut HandshakeState,
     ) -> FencingDecision {
         let mut decision = FencingDecision::default();
         match handshake {
             HandshakeMessage::RequestChallenge(call) => decision.replies.push(self.challenge(call, caller, status)),
             HandshakeMessage::Challenge { version: Some(version), .. } if self.lacks_version(version) => {
                 probe!(Fencing, "a node finds that its data folder is an old copy");
-                contact.record_objection(FenceReason::StaleCopy(version.incarnation));
+                peer.record_objection(FenceReason::StaleCopy(version.incarnation));
             }
             HandshakeMessage::Challenge { version, is_awaited } => {
-                contact.verdict.accept();
+                peer.verdict.accept();
                 decision.replies.extend(version.map(proof));
                 // Deliver the response to a pending call even before its sender has completed the handshake. Otherwise
                 // two nodes could wait for each other forever.
@@ -315,10 +315,10 @@ impl Fencing {
                     decision.disposition = Disposition::Deliver;
                 }
             }
-            HandshakeMessage::StoreRemoved => contact.record_objection(FenceReason::GivenUp(self.incarnation)),
+            HandshakeMessage::StoreRemoved => peer.record_objection(FenceReason::GivenUp(self.incarnation)),
             HandshakeMessage::Proof(version) if version == self.state.version(caller.node) => {
                 probe!(Fencing, "a restarted node proves that its folder continues the last one");
-                contact.proven_version = version;
+                peer.proven_version = version;
             }
             HandshakeMessage::Proof(_) | HandshakeMessage::Misdirected => {}
         }
@@ -331,28 +331,28 @@ impl Fencing {
         &self,
         caller: &Caller,
         status: &CallerStatus,
-        contact: &mut HandshakeState,
+        peer: &mut HandshakeState,
         decision: &mut FencingDecision,
     ) {
-        let interval = if contact.has_objected() { OBJECTOR_HANDSHAKE_INTERVAL } else { HANDSHAKE_INTERVAL };
-        if contact.last_handshake_at.is_some_and(|at| contact.heard_at.since(at) < interval) {
+        let interval = if peer.has_objected() { OBJECTOR_HANDSHAKE_INTERVAL } else { HANDSHAKE_INTERVAL };
+        if peer.last_handshake_at.is_some_and(|at| peer.last_message_at.since(at) < interval) {
             return;
         }
-        contact.last_handshake_at = Some(contact.heard_at);
-        if !self.trusts(caller, status, contact) {
+        peer.last_handshake_at = Some(peer.last_message_at);
+        if !self.trusts(caller, status, peer) {
             decision.replies.push(self.challenge(challenge_call_id(caller.node), caller, status));
         }
-        if contact.verdict == HandshakeVerdict::Unknown && !status.is_gone {
+        if peer.verdict == HandshakeVerdict::Unknown && !status.is_gone {
             decision.replies.push(request_challenge());
         }
-        let why = match contact.verdict {
+        let reason = match peer.verdict {
             HandshakeVerdict::Objects(_) => IgnoreReason::Objects,
             _ if status.is_gone => IgnoreReason::IsGone,
             _ => IgnoreReason::Unproven,
         };
-        if contact.waited() > REPORT_IGNORED_AFTER && contact.reported.replace(why) != Some(why) {
-            probe!(Fencing, why == IgnoreReason::Objects, "a node ignores a witness that it would not admit");
-            decision.newly_ignored = Some(why);
+        if peer.waited() > REPORT_IGNORED_AFTER && peer.reported.replace(reason) != Some(reason) {
+            probe!(Fencing, reason == IgnoreReason::Objects, "a node ignores a witness that it would not admit");
+            decision.newly_ignored = Some(reason);
         }
     }
 
@@ -369,27 +369,27 @@ impl Fencing {
 
     /// Returns whether this node accepts the caller's data directory: its store was not removed or declared lost, and
     /// its data directory has everything that this node remembers of it.
-    fn trusts(&self, caller: &Caller, status: &CallerStatus, contact: &HandshakeState) -> bool {
-        self.is_self(caller) || !status.is_gone && self.state.trusts(caller, contact.proven_version)
+    fn trusts(&self, caller: &Caller, status: &CallerStatus, peer: &HandshakeState) -> bool {
+        self.is_self(caller) || !status.is_gone && self.state.trusts(caller, peer.proven_version)
     }
 
     /// Returns whether this node's data directory lacks write batches of `remembered`, the version of it that a peer
     /// has seen, unless an administrator has overridden that with `disown-incarnation`.
-    fn lacks_version(&self, heard: DataDirVersion) -> bool {
-        if contains_version(&self.local.versions, heard) {
+    fn lacks_version(&self, remembered: DataDirVersion) -> bool {
+        if contains_version(&self.local.versions, remembered) {
             return false;
         }
-        let is_disowned = FenceReason::StaleCopy(heard.incarnation).disown_threshold() <= self.local.disown_incarnation;
+        let is_disowned = FenceReason::StaleCopy(remembered.incarnation).disown_threshold() <= self.local.disown_incarnation;
         if is_disowned {
-            log::warn!(incarnation = %heard.incarnation, "disown-incarnation overrules a node that takes this folder for an old copy");
+            log::warn!(incarnation = %remembered.incarnation, "disown-incarnation overrules a node that takes this folder for an old copy");
         }
         !is_disowned
     }
 
     /// Returns the stores that have sent messages recently and have been ignored for a while, with the reason.
     pub fn ignored_stores(&self, now: Instant) -> BTreeMap<StoreId, IgnoreReason> {
-        let calling = self.handshakes.values().filter(|contact| now.since(contact.heard_at) <= REPORT_IGNORED_FOR);
-        calling.filter_map(|contact| Some((contact.store, contact.reported?))).collect()
+        let recent = self.handshakes.values().filter(|peer| now.since(peer.last_message_at) <= REPORT_IGNORED_FOR);
+        recent.filter_map(|peer| Some((peer.store, peer.reported?))).collect()
     }
 
     /// Returns the reason why this node is fenced (barred from the cluster), if it is. A fenced node accepts no

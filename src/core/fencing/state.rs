@@ -32,7 +32,7 @@ impl FenceReason {
             SavedRefusal::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
             // Release 0.1.5 did not record which run learned of the removal. It must be the last run, since a node
             // never starts again on a fenced data directory.
-            SavedRefusal::StoreRemoved(told) => FenceReason::GivenUp(told.unwrap_or(last_run)),
+            SavedRefusal::StoreRemoved(notified) => FenceReason::GivenUp(notified.unwrap_or(last_run)),
         })
     }
 
@@ -45,7 +45,7 @@ impl FenceReason {
     fn to_saved(self) -> SavedRefusal {
         match self {
             FenceReason::StaleCopy(incarnation) => SavedRefusal::StaleCopy(incarnation),
-            FenceReason::GivenUp(told) => SavedRefusal::StoreRemoved(Some(told)),
+            FenceReason::GivenUp(notified) => SavedRefusal::StoreRemoved(Some(notified)),
         }
     }
 }

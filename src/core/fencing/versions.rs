@@ -8,12 +8,12 @@ const VERSIONS_MAX: usize = 4096;
 
 /// Returns whether a data directory with the history `versions` contains everything that was durable at the version
 /// `remembered`, which a peer has seen.
-pub fn contains_version(versions: &[DataDirVersion], heard: DataDirVersion) -> bool {
+pub fn contains_version(versions: &[DataDirVersion], remembered: DataDirVersion) -> bool {
     planted!(TrustCopies, return true);
     // A version that was evicted from the history fails the check too. Otherwise a stale copy would pass after enough
     // restarts.
-    let position = versions.iter().position(|version| version.incarnation == heard.incarnation);
-    position.is_some_and(|at| versions.get(at + 1).is_none_or(|next| heard.batch <= next.batch))
+    let position = versions.iter().position(|version| version.incarnation == remembered.incarnation);
+    position.is_some_and(|index| versions.get(index + 1).is_none_or(|next| remembered.batch <= next.batch))
 }
 
 /// Appends a version to a data directory's history. If the history is full, the run that wrote the fewest batches is
@@ -24,7 +24,7 @@ pub fn append_version(versions: &mut Vec<DataDirVersion>, version: DataDirVersio
     if versions.len() <= VERSIONS_MAX {
         return;
     }
-    let batches = |at: &usize| versions[at + 1].batch.saturating_sub(versions[*at].batch);
+    let batches = |index: &usize| versions[index + 1].batch.saturating_sub(versions[*index].batch);
     let shortest = (0..VERSIONS_MAX / 2).min_by_key(batches).expect("the list is full");
     // Remove the evicted run, but let its successor inherit its starting batch number, because that number also marks
     // where the preceding run ended.
@@ -41,7 +41,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_copy_lacks_an_incarnation_or_a_batch() {
+    fn copy_is_stale_if_it_lacks_a_run_or_a_batch() {
         let versions = [version(1, 0), version(2, 10), version(3, 20)];
         assert!(contains_version(&versions, version(2, 20)), "all of the second version is there");
         assert!(
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_loop_neither_admits_a_copy_nor_refuses_an_original() {
+    fn crash_loop_does_not_break_stale_copy_detection() {
         // The first run wrote 1,000 batches to this data directory, and each failed start adds two more.
         let mut versions = vec![version(1, 0)];
         for start in 0..VERSIONS_MAX as u64 + 300 {

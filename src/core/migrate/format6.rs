@@ -221,7 +221,7 @@ impl From<OldStore> for StoreInfo {
 /// `prophet::Command`.
 pub(crate) fn convert_prophet_command(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     Ok(match decode(old)? {
-        OldProphetCommand::Register(store, cuts) => encode(&(0u32, StoreInfo::from(store), cuts)),
+        OldProphetCommand::Register(store, split_keys) => encode(&(0u32, StoreInfo::from(store), split_keys)),
         OldProphetCommand::PutStores(all) => encode(&(1u32, all.into_iter().map(StoreInfo::from).collect::<Vec<_>>())),
         OldProphetCommand::PutShards(shards) => encode(&(2u32, shards)),
         OldProphetCommand::SetStoreState(store, state) => encode(&(3u32, store, StoreState::from(state))),
@@ -322,10 +322,10 @@ impl<'a> Converter<'a> {
     fn convert_shard(
         &self,
         old: &[u8],
-        growth: impl FnOnce(&KeyRange) -> Result<u64, EngineError>,
+        checksum_delta: impl FnOnce(&KeyRange) -> Result<u64, EngineError>,
     ) -> Result<Vec<u8>, EngineError> {
         let mut row: OldShard = decode(old)?;
-        row.stats.1 = row.stats.1.wrapping_add(growth(&row.shard.range)?);
+        row.stats.1 = row.stats.1.wrapping_add(checksum_delta(&row.shard.range)?);
         row.preparation = row.preparation.map(|(key, shard, _)| (key, shard, OldShardStats::default()));
         Ok(encode(&(row, KEY_VERSION)))
     }
@@ -341,8 +341,8 @@ impl<'a> Converter<'a> {
     /// Converts the record of a partly installed raft snapshot. Its rows are in the staging table, and once the old
     /// rows have been deleted, some may already be in the data table.
     fn convert_installation(&self, (mut head, id, stage, is_cleared): OldInstallation) -> Result<Vec<u8>, EngineError> {
-        let damaged = |error: protobuf::ProtobufError| EngineError::CorruptRow(error.to_string());
-        let mut message = Message::parse_from_bytes(&head.message).map_err(damaged)?;
+        let corrupt_row = |error: protobuf::ProtobufError| EngineError::CorruptRow(error.to_string());
+        let mut message = Message::parse_from_bytes(&head.message).map_err(corrupt_row)?;
         let (rolling, old): (u64, Vec<u8>) = decode(&message.get_snapshot().data)?;
         let machine = self.convert_shard(&old, |range| {
             let start = stage_key(stage, &[]);
@@ -351,18 +351,18 @@ impl<'a> Converter<'a> {
             Ok(staged.wrapping_add(moved))
         })?;
         message.mut_snapshot().data = encode(&(rolling, machine)).into();
-        head.message = message.write_to_bytes().map_err(damaged)?.into();
+        head.message = message.write_to_bytes().map_err(corrupt_row)?.into();
         Ok(encode(&(head, id, stage, is_cleared)))
     }
 
     /// Returns how much the conversion changes the sum of row hashes in a key range. The hashed part of each key starts
     /// at byte `key_offset`. Recomputing the sum instead of adjusting it would hide an existing mismatch between a
     /// replica's rows and its stats.
-    fn checksum_delta(&self, table: Table, start: &[u8], end: &[u8], key_at: usize) -> Result<u64, EngineError> {
+    fn checksum_delta(&self, table: Table, start: &[u8], end: &[u8], key_offset: usize) -> Result<u64, EngineError> {
         self.old.scan(table, start, end)?.try_fold(0u64, |sum, row| {
             let (key, old) = row?;
             let new = self.convert(table, &key, &old)?;
-            let key = &key[key_at..];
+            let key = &key[key_offset..];
             Ok(sum.wrapping_add(hash(key, &new)).wrapping_sub(hash(key, &old)))
         })
     }

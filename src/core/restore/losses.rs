@@ -15,8 +15,8 @@ use crate::{
 /// Returns the key ranges that may lose writes in a restore from these data directories. The ranges are sorted, and
 /// adjacent ones are merged.
 pub(super) fn find_losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
-    let held: BTreeMap<StoreId, HeldRanges> =
-        reports.iter().map(|report| (report.store.id, HeldRanges::new(report))).collect();
+    let held: BTreeMap<StoreId, ReplicaRanges> =
+        reports.iter().map(|report| (report.store.id, ReplicaRanges::new(report))).collect();
     let Layout { shards, gaps } = Layout::new(reports.iter().flat_map(|report| &report.replicas));
     let mut losses = Vec::new();
     for shard in shards {
@@ -50,13 +50,13 @@ pub(super) fn find_losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
 }
 
 /// The key ranges of one store's replicas, sorted. They never overlap.
-struct HeldRanges<'a>(Vec<&'a KeyRange>);
+struct ReplicaRanges<'a>(Vec<&'a KeyRange>);
 
-impl<'a> HeldRanges<'a> {
-    fn new(report: &'a RestoreReport) -> HeldRanges<'a> {
+impl<'a> ReplicaRanges<'a> {
+    fn new(report: &'a RestoreReport) -> ReplicaRanges<'a> {
         let mut ranges: Vec<_> = report.replicas.iter().map(|shard| &shard.range).collect();
         ranges.sort_by(|a, b| a.start.cmp(&b.start));
-        HeldRanges(ranges)
+        ReplicaRanges(ranges)
     }
 
     /// Returns the first held range that overlaps `range`.

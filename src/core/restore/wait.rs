@@ -191,18 +191,18 @@ impl RestoreWait {
 
     /// Returns a message that explains why the node is still waiting, and what to do about it.
     pub fn wait_reason(&self) -> String {
-        let why = self.survivor().map_or_else(|why| why, |survivor| format!("{} is about to decide", survivor.name));
-        format!("the restore {:?} waits: {why}", self.name)
+        let reason = self.survivor().map_or_else(|reason| reason, |survivor| format!("{} is about to decide", survivor.name));
+        format!("the restore {:?} waits: {reason}", self.name)
     }
 
     /// Processes the responses from one round of polling the other nodes. Returns `None` if the node must keep waiting.
-    pub fn step(&mut self, answers: Vec<RestoreQueryReply>) -> Option<WaitOutcome> {
+    pub fn step(&mut self, responses: Vec<RestoreQueryReply>) -> Option<WaitOutcome> {
         let mut not_waiting = BTreeSet::new();
         let mut used_by = Vec::new();
         let mut plans = Vec::new();
         self.peer_reports.clear();
-        for answer in answers {
-            match answer {
+        for response in responses {
+            match response {
                 RestoreQueryReply::NotWaiting(store) => _ = not_waiting.insert(store),
                 RestoreQueryReply::Waiting(report) if report.store.id == self.own_report.store.id => {}
                 RestoreQueryReply::Waiting(report) => self.record_report(*report),
@@ -273,7 +273,7 @@ impl RestoreWait {
             return Err(format!("the snapshot of {} has newer users, so send this command there", newest.store.name));
         }
         let is_named = |store: &StoreInfo, name: &String| store.name == *name || store.id.0.to_string() == *name;
-        let (lost, left): (Vec<_>, Vec<_>) =
+        let (lost, still_missing): (Vec<_>, Vec<_>) =
             self.missing().into_iter().partition(|store| without.iter().any(|name| is_named(store, name)));
         let given_up = self.given_up();
         if let Some(name) = without.iter().find(|name| !lost.iter().chain(&given_up).any(|store| is_named(store, name)))
@@ -283,7 +283,7 @@ impl RestoreWait {
         if let Some(store) = lost.iter().find(|store| self.is_running(store.id)) {
             return Err(format!("{} answers, so it is not lost", store.full_name()));
         }
-        if let Some(store) = left.first().filter(|_| accepts_loss) {
+        if let Some(store) = still_missing.first().filter(|_| accepts_loss) {
             return Err(format!("the loss is not known while {} is missing", store.full_name()));
         }
         self.own_report.given_up.extend(lost.iter().map(|store| store.id));
