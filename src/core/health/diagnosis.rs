@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Keys longer than this many bytes are abbreviated to their start and end in messages.
-const KEY_BYTES_SHOWN: usize = 72;
+const UNABBREVIATED_KEY_BYTES_MAX: usize = 72;
 
 /// The health of a cluster's nodes and shards, derived from the responses to a [`HealthPoll`].
 pub struct Diagnosis {
@@ -55,20 +55,20 @@ impl Diagnosis {
     /// Returns the stores to poll again, or none if no shard has a problem that may be transient. A healthy shard can
     /// look unhealthy to a poll that catches it in the middle of a leader transfer, a split or a merge.
     pub fn stores_to_repoll(&self) -> Vec<StoreInfo> {
-        let has_checkup = |store: &StoreId| self.poll.store_report(*store).is_some();
-        let may_pass = |seen: &ObservedShard| !seen.has_leader || seen.unhealthy_stores.iter().any(has_checkup);
-        let stores = self.poll.stores.values().map(|(info, _)| info).filter(|info| has_checkup(&info.id));
-        if self.shards.values().any(may_pass) { stores.cloned().collect() } else { Vec::new() }
+        let has_report = |store: &StoreId| self.poll.store_report(*store).is_some();
+        let may_be_transient = |observed: &ObservedShard| !observed.has_leader || observed.unhealthy_stores.iter().any(has_report);
+        let stores = self.poll.stores.values().map(|(info, _)| info).filter(|info| has_report(&info.id));
+        if self.shards.values().any(may_be_transient) { stores.cloned().collect() } else { Vec::new() }
     }
 
     /// Merges in the responses of a repeated health poll. A key range counts as unhealthy only if it was unhealthy in
     /// every poll. Ranges are compared rather than shard ids, because a split or a merge may have moved the keys in
     /// between.
-    pub fn merge_repoll(&mut self, answers: impl IntoIterator<Item = (StoreInfo, PollResponse)>) {
-        self.poll.stores.extend(answers.into_iter().map(|(info, answer)| (info.id, (info, answer))));
-        let is_healthy = |seen: &ObservedShard| seen.has_leader && seen.unhealthy_stores.is_empty();
-        let troubled = self.shards.values().filter(|seen| !is_healthy(seen)).map(|seen| seen.shard.range.clone());
-        let healthy = KeyRange::all().subtract(troubled.collect());
+    pub fn merge_repoll(&mut self, responses: impl IntoIterator<Item = (StoreInfo, PollResponse)>) {
+        self.poll.stores.extend(responses.into_iter().map(|(info, response)| (info.id, (info, response))));
+        let is_healthy = |observed: &ObservedShard| observed.has_leader && observed.unhealthy_stores.is_empty();
+        let unhealthy = self.shards.values().filter(|observed| !is_healthy(observed)).map(|observed| observed.shard.range.clone());
+        let healthy = KeyRange::all().subtract(unhealthy.collect());
         // Use binary search: the healthy ranges are sorted, and there may be as many as there are shards.
         let was_healthy = |range: &KeyRange| {
             let before = healthy.partition_point(|healthy| healthy.start <= range.start);
@@ -78,7 +78,7 @@ impl Diagnosis {
         planted!(LoseTroubleOnSplit, let shards = {
             shards.into_iter().filter(|(shard, _)| self.shards.contains_key(shard)).collect()
         });
-        self.shards.retain(|_, seen| is_healthy(seen));
+        self.shards.retain(|_, observed| is_healthy(observed));
         self.shards.extend(shards.into_iter().filter(|(_, later)| !was_healthy(&later.shard.range)));
     }
 
@@ -92,11 +92,11 @@ impl Diagnosis {
         let mut health = self.observed().health_with(self.poll.findings(&self.shards));
         // A node that is waiting for a restore talks to no other node. All other problems are symptoms of that
         // isolation and their advice would mislead, so report only the pending restore.
-        if let Some(why) = self.poll.node_reports().iter().find_map(|node| node.note(HealthNote::RestorePending)) {
+        if let Some(reason) = self.poll.node_reports().iter().find_map(|node| node.note(HealthNote::RestorePending)) {
             health.problems = vec![Problem {
                 code: ProblemCode::RestoreWaits,
                 severity: Severity::Outage,
-                what: why.into(),
+                what: reason.into(),
                 since_ms: None,
                 under_way: String::new(),
                 remedy: "see docs/snapshots.md".into(),
@@ -145,8 +145,8 @@ impl Diagnosis {
     /// last copy. Other orphaned ranges are omitted, because most are deleted within seconds.
     fn orphaned_range_problems(&self) -> Vec<Problem> {
         let unserved = self.unavailable_shards();
-        let served = self.shards.values().filter(|seen| !unserved.contains(&seen.shard.id));
-        let unserved = KeyRange::all().subtract(served.map(|seen| seen.shard.range.clone()).collect());
+        let served = self.shards.values().filter(|observed| !unserved.contains(&observed.shard.id));
+        let unserved = KeyRange::all().subtract(served.map(|observed| observed.shard.range.clone()).collect());
         let mut problems = Vec::new();
         for (store, orphaned_ranges) in &self.orphaned_ranges {
             let kept = orphaned_ranges.iter().map(|orphaned_range| &orphaned_range.shard.range);
@@ -178,7 +178,7 @@ impl Diagnosis {
 
     /// Returns the shards that have no leader or no quorum.
     pub fn unavailable_shards(&self) -> BTreeSet<ShardId> {
-        self.shards.values().filter(|seen| seen.unavailable_reason().is_some()).map(|seen| seen.shard.id).collect()
+        self.shards.values().filter(|observed| observed.unavailable_reason().is_some()).map(|observed| observed.shard.id).collect()
     }
 
     /// Returns the reason why `shard` is unavailable, or `None` if it is available or unknown.
@@ -190,12 +190,12 @@ impl Diagnosis {
     /// route can be stale, because Prophet and the cache learn when a new leader is elected, but not when the old one
     /// steps down.
     pub fn correct_leader(&self, route: &mut ShardRoute) {
-        let Some(seen) = self.shards.get(&route.shard.id) else { return };
+        let Some(observed) = self.shards.get(&route.shard.id) else { return };
         let is_stale = self.poll.prophet_error.is_some()
             || route.leader.is_some_and(|leader| !self.poll.has_responded(leader.store));
-        if seen.unavailable_reason().is_some() {
+        if observed.unavailable_reason().is_some() {
             route.leader = None;
-        } else if let Some((leader, term)) = seen.leader.filter(|_| is_stale) {
+        } else if let Some((leader, term)) = observed.leader.filter(|_| is_stale) {
             (route.leader, route.term) = (Some(leader), term);
         }
     }
@@ -220,17 +220,17 @@ impl Diagnosis {
 
     /// Returns an error with the cause if Prophet's leader did not respond. The diagnosis may then be missing shards.
     pub fn require_prophet(&self) -> Result<(), String> {
-        self.poll.prophet_error.as_ref().map_or(Ok(()), |why| Err(format!("Prophet does not answer: {why}")))
+        self.poll.prophet_error.as_ref().map_or(Ok(()), |reason| Err(format!("Prophet does not answer: {reason}")))
     }
 
     /// Whether `ctl recover` has ever recreated a shard that had lost its quorum.
     pub fn was_recovered(&self) -> bool {
-        self.shards.values().any(|seen| seen.shard.epoch.follows_quorum_loss())
+        self.shards.values().any(|observed| observed.shard.epoch.follows_quorum_loss())
     }
 
     /// Returns the size in bytes of the keys and values of each shard whose leader responded.
     pub fn shard_sizes(&self) -> impl Iterator<Item = (ShardId, u64)> {
-        self.shards.iter().filter_map(|(shard, seen)| Some((*shard, seen.size?)))
+        self.shards.iter().filter_map(|(shard, observed)| Some((*shard, observed.size?)))
     }
 
     /// Returns the reasons why `node`, given by name or store id, must not be stopped now. The list is empty if
@@ -240,47 +240,47 @@ impl Diagnosis {
         let stores = || self.poll.stores.values().map(|(info, _)| info);
         let numbered = stores().find(|info| Some(info.id) == number).map(|info| info.name.as_str());
         let name = if stores().any(|info| info.name == node) { node } else { numbered.unwrap_or(node) };
-        let own: Vec<StoreId> = stores().filter(|info| info.name == name).map(|info| info.id).collect();
+        let own_stores: Vec<StoreId> = stores().filter(|info| info.name == name).map(|info| info.id).collect();
         let is_member = self.poll.members.iter().any(|(member, ..)| member.name == name);
-        if own.is_empty() && !is_member {
+        if own_stores.is_empty() && !is_member {
             return None;
         }
-        let mut obstacles = Vec::new();
-        let needy = self.shards.values().filter(|seen| !seen.survives_without(&own, &self.poll));
-        let needy: Vec<_> = needy.map(|seen| seen.shard.id.to_string()).collect();
-        if !needy.is_empty() {
-            obstacles.push(format!(
+        let mut blockers = Vec::new();
+        let dependent_shards = self.shards.values().filter(|observed| !observed.survives_without(&own_stores, &self.poll));
+        let dependent_shards: Vec<_> = dependent_shards.map(|observed| observed.shard.id.to_string()).collect();
+        if !dependent_shards.is_empty() {
+            blockers.push(format!(
                 "without {name}, too few replicas are in service and connected of {}",
-                format_list(&needy)
+                format_list(&dependent_shards)
             ));
         }
-        let short = self.shards.values().filter(|seen| seen.may_soon_need(&own, &self.poll));
-        let short: Vec<_> = short.map(|seen| seen.shard.id.to_string()).collect();
-        if needy.is_empty() && !short.is_empty() {
-            obstacles.push(format!(
+        let degraded_shards = self.shards.values().filter(|observed| observed.may_need_for_replacement_voter(&own_stores, &self.poll));
+        let degraded_shards: Vec<_> = degraded_shards.map(|observed| observed.shard.id.to_string()).collect();
+        if dependent_shards.is_empty() && !degraded_shards.is_empty() {
+            blockers.push(format!(
                 "{name} may get a replica that is missing, and is needed then by {}",
-                format_list(&short)
+                format_list(&degraded_shards)
             ));
         }
         let others = self.poll.members.iter();
         let others =
-            others.filter(|(member, answer, _)| member.name != name && *answer == MemberPollStatus::Participating);
+            others.filter(|(member, status, _)| member.name != name && *status == MemberPollStatus::Participating);
         // The remaining members must reach each other to elect a leader. Prophet's followers exchange no messages that
         // would show this, so use the connectivity between the stores on their nodes instead.
         let others =
             others.filter_map(|(member, ..)| stores().find(|info| info.node == member.node)).map(|info| info.id);
-        let left = self.poll.max_reachable_votes(&others.collect::<Vec<_>>(), false);
-        let all = self.poll.members.len();
-        if is_member && 2 * left <= all {
-            obstacles.push(format!("without {name}, Prophet has {left} of its {all} members, and needs most of them"));
+        let remaining = self.poll.max_reachable_votes(&others.collect::<Vec<_>>(), false);
+        let member_count = self.poll.members.len();
+        if is_member && 2 * remaining <= member_count {
+            blockers.push(format!("without {name}, Prophet has {remaining} of its {member_count} members, and needs most of them"));
         }
         // A node that is shutting down still responds, so the quorum checks above count it as available. List its
         // shutdown as a separate reason not to stop another node.
         let leaving =
             self.poll.node_reports().into_iter().filter(|other| other.note(HealthNote::ShuttingDown).is_some());
-        obstacles
+        blockers
             .extend(leaving.filter(|other| other.name != name).map(|other| format!("{} is shutting down", other.name)));
-        Some(obstacles)
+        Some(blockers)
     }
 
     /// Summarises the health poll: the state of each store and Prophet member, and the number of shards with each kind
@@ -318,9 +318,9 @@ impl Diagnosis {
             let is_successor = |(_, answer): &(_, PollResponse)| {
                 matches!(answer, PollResponse::Report(node) if node.name == member.name && node.node != member.node)
             };
-            let is_lost = matches!(leader, ProphetLeaderStatus::Unresponsive(_)) && self.poll.stores.values().any(is_successor);
-            let is_silent = *answer == MemberPollStatus::NoResponse || is_lost;
-            (member.name.clone(), if is_silent { Responsiveness::Unresponsive(*silence) } else { Responsiveness::Responsive })
+            let is_replaced = matches!(leader, ProphetLeaderStatus::Unresponsive(_)) && self.poll.stores.values().any(is_successor);
+            let is_unresponsive = *answer == MemberPollStatus::NoResponse || is_replaced;
+            (member.name.clone(), if is_unresponsive { Responsiveness::Unresponsive(*silence) } else { Responsiveness::Responsive })
         });
         let down_time = settings.as_ref().map(ClusterSettings::down_time).unwrap_or_default();
         ObservedCluster {
@@ -336,7 +336,7 @@ impl Diagnosis {
 fn hot_key_notice(HotKey { key, shard, per_second }: &HotKey) -> Problem {
     // Escape the key, so that it cannot inject control sequences into a terminal.
     let name = match str::from_utf8(key) {
-        Ok(text) if text.len() <= KEY_BYTES_SHOWN => format!("{text:?}"),
+        Ok(text) if text.len() <= UNABBREVIATED_KEY_BYTES_MAX => format!("{text:?}"),
         _ => format!("\"{}\"", abbreviate_key(key)),
     };
     Problem {

@@ -28,24 +28,24 @@ impl HealthPoll {
 
     pub(super) fn disk_problems(&self) -> Vec<Problem> {
         let named = self.disks.values().filter_map(|disk| Some((self.stores.get(&disk.store)?.0.full_name(), disk)));
-        let of_stores = named.flat_map(|(name, disk)| {
+        let store_problems = named.flat_map(|(name, disk)| {
             [corrupt_values_problem, corrupt_file_problem, dropped_entries_problem, past_corruption_problem]
-                .map(|judge| judge(&name, disk))
+                .map(|check| check(&name, disk))
         });
-        self.lost_value_problems().into_iter().chain(of_stores.flatten()).collect()
+        self.lost_value_problems().into_iter().chain(store_problems.flatten()).collect()
     }
 
     /// Reports the values that are corrupt on all replicas, and the shards that have stalled on such a value.
     fn lost_value_problems(&self) -> Vec<Problem> {
         let keys = self.disks.values().flat_map(|disk| &disk.keys);
         let lost: BTreeSet<&[u8]> =
-            keys.filter(|(_, fate)| *fate >= RepairState::Lost).map(|(key, _)| &key[..]).collect();
+            keys.filter(|(_, repair_state)| *repair_state >= RepairState::Lost).map(|(key, _)| &key[..]).collect();
         let stalls = self.disks.values().flat_map(|disk| &disk.stalled_shards);
         let stopped: BTreeSet<_> = stalls.filter(|(_, key)| lost.contains(&key[..])).collect();
         let mut problems = Vec::new();
         // If a node has quarantined files, advise searching them by hand. The automatic repair does not read the WAL of
         // those files, so the lost values may still be there.
-        let first = if self.disks.values().any(|disk| disk.has_quarantined_files) {
+        let search_advice = if self.disks.values().any(|disk| disk.has_quarantined_files) {
             "; first look for them in the files that were set aside, with `matrixkv inspect --rows`"
         } else {
             ""
@@ -53,7 +53,7 @@ impl HealthPoll {
         for (shard, key) in stopped {
             let what =
                 format!("{shard} has stopped: a write needs the value of {}, which is lost", format_keys([&key[..]]));
-            let remedy = format!("{DELETE_LOST_COMMAND} lets it go on as if the lost keys were missing{first}");
+            let remedy = format!("{DELETE_LOST_COMMAND} lets it go on as if the lost keys were missing{search_advice}");
             problems.push(problem(
                 ProblemCode::ValuesLost,
                 Severity::Outage,
@@ -65,7 +65,7 @@ impl HealthPoll {
         if !lost.is_empty() {
             let what = format!("the values of {} are damaged on all their replicas", format_keys(lost));
             let remedy =
-                format!("overwrite these keys, from a backup if you have one, or {DELETE_LOST_COMMAND}{first}");
+                format!("overwrite these keys, from a backup if you have one, or {DELETE_LOST_COMMAND}{search_advice}");
             problems.push(problem(
                 ProblemCode::ValuesLost,
                 Severity::Outage,
@@ -80,11 +80,11 @@ impl HealthPoll {
 
 /// Reports a store's corrupt values that another replica may still be able to repair.
 fn corrupt_values_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
-    let sought: Vec<_> =
-        disk.keys.iter().filter(|(_, fate)| *fate < RepairState::Lost).map(|(key, _)| &key[..]).collect();
-    (!sought.is_empty()).then(|| {
+    let repairable: Vec<_> =
+        disk.keys.iter().filter(|(_, repair_state)| *repair_state < RepairState::Lost).map(|(key, _)| &key[..]).collect();
+    (!repairable.is_empty()).then(|| {
         let what =
-            format!("{name} has {} damaged values, such as those of {}", disk.corrupt_values, format_keys(sought));
+            format!("{name} has {} damaged values, such as those of {}", disk.corrupt_values, format_keys(repairable));
         let remedy = "if it lasts, start the nodes with the other replicas, repair their connections, or look for read \
                       errors of their disks";
         problem(ProblemCode::ValuesDamaged, Severity::Risk, what, "it fetches them from other replicas", remedy.into())
@@ -92,12 +92,12 @@ fn corrupt_values_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
 }
 
 fn corrupt_file_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
-    let waits = disk
+    let blocker_text = disk
         .quarantine_blocker
         .as_ref()
-        .map(|obstacle| format!("; it keeps it for now: {obstacle}"))
+        .map(|blocker| format!("; it keeps it for now: {blocker}"))
         .unwrap_or_default();
-    let what = format!("{name} has a damaged file: {}{waits}", disk.corrupt_file.as_ref()?);
+    let what = format!("{name} has a damaged file: {}{blocker_text}", disk.corrupt_file.as_ref()?);
     let under_way = "it reads the file again, and rewrites it if it can. Otherwise it sets its files aside and is \
                      refilled, once the other nodes have verified a majority without it";
     let remedy = "bring all other nodes into service, and overwrite or delete the keys that are reported as lost; \
@@ -118,8 +118,8 @@ fn dropped_entries_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
 
 /// Reports past corruption: repaired values and quarantined files. Recurring corruption indicates a failing disk.
 fn past_corruption_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
-    if let (true, Some(why), None) = (disk.has_quarantined_files, &disk.quarantine_blocker, &disk.corrupt_file) {
-        let what = format!("{name} keeps files that it has set aside, since {why}");
+    if let (true, Some(reason), None) = (disk.has_quarantined_files, &disk.quarantine_blocker, &disk.corrupt_file) {
+        let what = format!("{name} keeps files that it has set aside, since {reason}");
         let remedy = "`matrixkv inspect DIR/damaged-N.store.redb --rows` prints their rows; move `damaged-*` out of its \
                       data folder, and keep them until you know that no write is missing";
         return Some(problem(ProblemCode::DamageRepaired, Severity::Notice, what, "", remedy.into()));

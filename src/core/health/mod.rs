@@ -168,7 +168,7 @@ impl ShardCounts {
         // A shard can have enough healthy voters and still not tolerate a failure: with three healthy voters out of
         // four, one more failure leaves no majority.
         let is_fragile = self.wanted_replicas >= REDUNDANT_VOTERS_MIN && 2 * serving <= voters + 2;
-        let troubled = if is_unavailable {
+        let affected = if is_unavailable {
             &mut self.unavailable
         } else if !has_leader {
             &mut self.leaderless
@@ -177,9 +177,9 @@ impl ShardCounts {
         } else {
             return;
         };
-        troubled.count += 1;
-        troubled.first.get_or_insert(shard.id);
-        troubled.missing_stores.extend(missing);
+        affected.count += 1;
+        affected.first.get_or_insert(shard.id);
+        affected.missing_stores.extend(missing);
     }
 }
 
@@ -200,7 +200,7 @@ impl ObservedCluster {
             self.under_replicated_problem(),
         ];
         let shards = shards.into_iter().flatten();
-        let members = self.members.iter().filter_map(|(name, contact)| self.member_problem(name, *contact));
+        let members = self.members.iter().filter_map(|(name, responsiveness)| self.member_problem(name, *responsiveness));
         let stores = self.stores.values().flat_map(|store| {
             [
                 self.unresponsive_store_problem(store, connection_errors.get(&store.info.id)),
@@ -246,7 +246,7 @@ impl ObservedCluster {
 
     /// Returns the section of the manual to follow if the unresponsive nodes have lost their disks.
     fn disaster_procedure(&self) -> &'static str {
-        let is_silent = |(_, contact): &(String, Responsiveness)| *contact != Responsiveness::Responsive;
+        let is_silent = |(_, responsiveness): &(String, Responsiveness)| *responsiveness != Responsiveness::Responsive;
         if matches!(self.leader, ProphetLeaderStatus::Unresponsive(_))
             && !self.members.is_empty()
             && self.members.iter().all(is_silent)
@@ -257,7 +257,7 @@ impl ObservedCluster {
         }
     }
 
-    fn unavailable_problem(&self, new_folders: &BTreeSet<StoreId>) -> Option<Problem> {
+    fn unavailable_problem(&self, new_data_dirs: &BTreeSet<StoreId>) -> Option<Problem> {
         let AffectedShards { count, missing_stores, .. } = &self.shards.unavailable;
         let what = format!(
             "{count} of {} shards can be neither read nor written: too few replicas are in service. Missing are those \
@@ -267,20 +267,20 @@ impl ObservedCluster {
         );
         // A store that is missing from `self.stores` was declared lost, provided that the list came from Prophet.
         // Without Prophet, it may just be a new store that this node does not know yet.
-        let is_given_up =
+        let is_declared_lost =
             |store| !matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store);
         // Check `new_data_dirs` too: without Prophet, a node with a new data directory cannot register as a store, so
         // `successor` would not find it.
-        let has_new_folder = |store: &StoreId| self.successor(*store).is_some() || new_folders.contains(store);
+        let has_new_data_dir = |store: &StoreId| self.successor(*store).is_some() || new_data_dirs.contains(store);
         let procedure = self.disaster_procedure();
         let recover;
-        let (under_way, remedy) = if missing_stores.iter().any(is_given_up) {
+        let (under_way, remedy) = if missing_stores.iter().any(is_declared_lost) {
             (
                 "Prophet lets them go on without the stores that were given up, once it has heard from all others",
                 "never start a store that was given up; start each other node, and if it lasts, `matrixkv ctl operators` \
                  names the shards that wait",
             )
-        } else if missing_stores.iter().all(has_new_folder) {
+        } else if missing_stores.iter().all(has_new_data_dir) {
             let numbers = missing_stores.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
             // Without Prophet, this node's cached routes may be stale, so any other unresponsive store may have newer
             // replicas. Advise starting those stores before a recovery.
@@ -347,10 +347,10 @@ impl ObservedCluster {
             }
             ProphetLeaderStatus::Unresponsive(silence) => silence,
         };
-        let silent = self.members.iter().filter(|(_, contact)| *contact != Responsiveness::Responsive);
+        let silent = self.members.iter().filter(|(_, responsiveness)| *responsiveness != Responsiveness::Responsive);
         let silent: Vec<&str> = silent.map(|(name, _)| name.as_str()).collect();
         let (what, remedy) = if self.members.is_empty() {
-            (cause.map_or_else(String::new, |why| format!(": {why}")), "look into the log of this node".into())
+            (cause.map_or_else(String::new, |reason| format!(": {reason}")), "look into the log of this node".into())
         } else if 2 * silent.len() >= self.members.len() {
             let lost = silent.len();
             let all = self.members.len();
@@ -374,17 +374,17 @@ impl ObservedCluster {
         let AffectedShards { count, missing_stores, .. } = &self.shards.under_replicated;
         let wanted = self.shards.wanted_replicas;
         let usable = self.usable_stores().count();
-        let answers = |store: &StoreId| {
+        let is_responsive = |store: &StoreId| {
             self.stores.get(store).is_some_and(|store| store.responsiveness == Responsiveness::Responsive)
         };
         let is_awaited =
             |store: &StoreId| self.stores.get(store).is_some_and(|store| store.info.state == StoreState::Up);
         let under_way = match &self.leader {
             ProphetLeaderStatus::Active { repairs: 1.., .. } => "Prophet is making new ones".into(),
-            ProphetLeaderStatus::Active { blocked: Some((shard, why)), .. } => {
-                format!("Prophet cannot repair {shard}: {why}")
+            ProphetLeaderStatus::Active { blocked: Some((shard, reason)), .. } => {
+                format!("Prophet cannot repair {shard}: {reason}")
             }
-            ProphetLeaderStatus::Active { .. } if !missing_stores.is_empty() && missing_stores.iter().all(answers) => {
+            ProphetLeaderStatus::Active { .. } if !missing_stores.is_empty() && missing_stores.iter().all(is_responsive) => {
                 "they catch up with their leaders, if they hear them".into()
             }
             ProphetLeaderStatus::Active { .. } if usable < wanted => "too few stores are in use for new ones".into(),
@@ -448,7 +448,7 @@ impl ObservedCluster {
             _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.down_time)),
         };
         // Do not suggest a drain while one of the store's shards has no quorum, since it could never finish.
-        let farewell = if self.shards.unavailable.missing_stores.contains(&store.info.id) {
+        let removal_advice = if self.shards.unavailable.missing_stores.contains(&store.info.id) {
             format!("follow {}", self.disaster_procedure())
         } else {
             format!("{}, as in \"A node is lost\" in docs/disasters.md", self.removal_steps(store))
@@ -456,10 +456,10 @@ impl ObservedCluster {
         Some(Problem {
             code: ProblemCode::NodeSilent,
             severity,
-            what: format!("{name} does not answer{}", cause.map_or_else(String::new, |why| format!(" at {why}"))),
+            what: format!("{name} does not answer{}", cause.map_or_else(String::new, |reason| format!(" at {reason}"))),
             since_ms: silence.map(millis),
             under_way,
-            remedy: format!("start it again, or repair its connections; if it is not to come back, {farewell}"),
+            remedy: format!("start it again, or repair its connections; if it is not to come back, {removal_advice}"),
         })
     }
 
@@ -480,16 +480,16 @@ impl ObservedCluster {
         format!("{add}`matrixkv ctl drain {id}`, and then {remove}")
     }
 
-    fn member_problem(&self, name: &str, contact: Responsiveness) -> Option<Problem> {
-        let Responsiveness::Unresponsive(silence) = contact else { return None };
+    fn member_problem(&self, name: &str, responsiveness: Responsiveness) -> Option<Problem> {
+        let Responsiveness::Unresponsive(silence) = responsiveness else { return None };
         // If Prophet has no leader, `prophet_problem` already lists the unresponsive members.
         if matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) {
             return None;
         }
-        let answering = self.members.iter().filter(|(_, contact)| *contact == Responsiveness::Responsive).count();
+        let responsive = self.members.iter().filter(|(_, responsiveness)| *responsiveness == Responsiveness::Responsive).count();
         let all = self.members.len();
         let needed = self.members.len() / 2 + 1;
-        if answering < needed {
+        if responsive < needed {
             return Some(Problem {
                 code: ProblemCode::MemberSilent,
                 severity: Severity::Risk,
@@ -504,7 +504,7 @@ impl ObservedCluster {
             severity: Severity::Risk,
             what: format!("{name}, a member of Prophet, does not answer"),
             since_ms: silence.map(millis),
-            under_way: format!("Prophet works with {answering} of its {all} members, and needs {needed}"),
+            under_way: format!("Prophet works with {responsive} of its {all} members, and needs {needed}"),
             remedy: format!(
                 "start it again, or repair its connections. Give it an empty folder only if its disk is lost and all \
                  shards serve without it; if it is not to come back, `matrixkv ctl prophet remove {name}`, as in \

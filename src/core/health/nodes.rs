@@ -37,8 +37,8 @@ impl HealthPoll {
         problems.extend(note_problems(&nodes));
         problems.extend(self.placement_problems(shards));
         let causes = self.stores.iter().filter_map(|(id, (info, _))| {
-            let (address, why) = self.unreachable.iter().find(|(address, _)| *address == info.client_address)?;
-            Some((*id, format!("{address}: {why}")))
+            let (address, reason) = self.unreachable.iter().find(|(address, _)| *address == info.client_address)?;
+            Some((*id, format!("{address}: {reason}")))
         });
         let replaced = self.stores.iter().filter(|(_, (info, _))| self.new_data_dirs.contains(&info.client_address));
         let new_data_dirs = replaced.map(|(id, _)| *id).collect();
@@ -53,32 +53,32 @@ impl HealthPoll {
     /// Returns the health report of each responding node once. Duplicates arise because a replaced store has the same
     /// address as its successor.
     pub(super) fn node_reports(&self) -> Vec<&HealthReport> {
-        let checkups = self.stores.values().filter_map(|(_, answer)| match answer {
+        let reports = self.stores.values().filter_map(|(_, response)| match response {
             PollResponse::Report(health_report) => Some((health_report.node, &**health_report)),
             PollResponse::NoReport | PollResponse::NoResponse => None,
         });
-        checkups.collect::<BTreeMap<_, _>>().into_values().collect()
+        reports.collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     /// Reports the addresses of running nodes that other nodes cannot reach.
     fn unreachable_problems(&self, nodes: &[&HealthReport]) -> Vec<Problem> {
-        let mut callers: BTreeMap<&str, (BTreeSet<&str>, &str)> = BTreeMap::new();
-        for (node, (address, why)) in
+        let mut failed_callers: BTreeMap<&str, (BTreeSet<&str>, &str)> = BTreeMap::new();
+        for (node, (address, reason)) in
             nodes.iter().flat_map(|node| node.unreachable.iter().map(move |link| (node, link)))
         {
-            callers.entry(address).or_insert((BTreeSet::new(), why)).0.insert(&node.name);
+            failed_callers.entry(address).or_insert((BTreeSet::new(), reason)).0.insert(&node.name);
         }
         let stores = self.stores.values().map(|(info, _)| info).filter(|info| self.has_responded(info.id));
         let stores = stores.flat_map(|info| [(&info.name, &info.raft_address), (&info.name, &info.client_address)]);
-        let members = self.members.iter().filter(|(_, answer, _)| *answer != MemberPollStatus::NoResponse);
+        let members = self.members.iter().filter(|(_, status, _)| *status != MemberPollStatus::NoResponse);
         let members =
             members.flat_map(|(info, ..)| [(&info.name, &info.peer_address), (&info.name, &info.rpc_address)]);
         // Skip a node that has returned with a new data directory. Its failed connections are expected, because each
         // other node rejects it until a heartbeat response from Prophet lists the new store.
-        let is_renewed = |name: &String| self.stores.values().filter(|(info, _)| info.name == *name).count() > 1;
-        let unreached = stores.chain(members).filter(|(name, _)| !is_renewed(name)).filter_map(|(name, address)| {
-            let (callers, why) = callers.get(address.as_str())?;
-            let what = format!("{} cannot reach {name} at {address}: {why}", format_list(&Vec::from_iter(callers)));
+        let has_new_data_dir = |name: &String| self.stores.values().filter(|(info, _)| info.name == *name).count() > 1;
+        let unreached = stores.chain(members).filter(|(name, _)| !has_new_data_dir(name)).filter_map(|(name, address)| {
+            let (failed_callers, reason) = failed_callers.get(address.as_str())?;
+            let what = format!("{} cannot reach {name} at {address}: {reason}", format_list(&Vec::from_iter(failed_callers)));
             let remedy = if nodes.iter().any(|node| node.new_data_dirs.contains(address)) {
                 "its old folder is lost, or was set aside as damaged; if this lasts, see docs/disasters.md"
             } else {
@@ -95,10 +95,10 @@ impl HealthPoll {
         // Also use the shard descriptors from the latest health poll. Those in `shards` may come from an earlier poll,
         // and a replica may have moved since, so that two stores newly share a shard and must reach each other.
         let latest = LazyCell::new(|| self.shards());
-        let unheard = self.store_reports().filter_map(move |health_report| {
+        let broken_links = self.store_reports().filter_map(move |health_report| {
             let shares = |other| {
-                let has_voter = |seen: &ObservedShard, store| seen.shard.voters().any(|peer| peer.store == store);
-                let has_both = |seen| has_voter(seen, health_report.id) && has_voter(seen, other);
+                let has_voter = |observed: &ObservedShard, store| observed.shard.voters().any(|peer| peer.store == store);
+                let has_both = |observed| has_voter(observed, health_report.id) && has_voter(observed, other);
                 shards.values().chain(latest.values()).any(has_both)
             };
             let others =
@@ -108,7 +108,7 @@ impl HealthPoll {
             (!others.is_empty())
                 .then(|| format!("{} does not hear {}", self.store_name(health_report.id), format_list(&others)))
         });
-        unheard.map(|what| problem(ProblemCode::LinkBroken, Severity::Risk, what, NETWORK_HELP))
+        broken_links.map(|what| problem(ProblemCode::LinkBroken, Severity::Risk, what, NETWORK_HELP))
     }
 
     fn store_name(&self, store: StoreId) -> String {
@@ -121,7 +121,7 @@ impl HealthPoll {
         if matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) {
             return Vec::new();
         }
-        let apart = self.members.iter().filter(|(_, answer, _)| *answer == MemberPollStatus::Disconnected).map(
+        let disconnected = self.members.iter().filter(|(_, status, _)| *status == MemberPollStatus::Disconnected).map(
             |(member, ..)| {
                 let what =
                     format!("{}, a member of Prophet, runs and is not in touch with Prophet's leader", member.name);
@@ -143,7 +143,7 @@ impl HealthPoll {
                 "if it lasts, look into its log",
             )
         });
-        apart.chain(joining).collect()
+        disconnected.chain(joining).collect()
     }
 
     /// Reports a single point of failure that results from the administrator's configuration.
@@ -185,15 +185,15 @@ impl HealthPoll {
 }
 
 fn certificate_problem(HealthReport { name, certificate_left, .. }: &HealthReport) -> Option<Problem> {
-    let (severity, end) = match certificate_left.filter(|left| *left < CERTIFICATE_WARNING)?.as_secs() {
+    let (severity, expiry_text) = match certificate_left.filter(|remaining| *remaining < CERTIFICATE_WARNING)?.as_secs() {
         0 => (Severity::Risk, "has expired".to_owned()),
-        left @ ..172_800 => (Severity::Notice, format!("expires in {} minutes", left / 60)),
-        left => (Severity::Notice, format!("expires in {} days", left / 86_400)),
+        remaining @ ..172_800 => (Severity::Notice, format!("expires in {} minutes", remaining / 60)),
+        remaining => (Severity::Notice, format!("expires in {} days", remaining / 86_400)),
     };
     Some(problem(
         ProblemCode::Certificate,
         severity,
-        format!("the certificate of {name} {end}"),
+        format!("the certificate of {name} {expiry_text}"),
         "renew it, see docs/security.md",
     ))
 }

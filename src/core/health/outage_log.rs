@@ -50,16 +50,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outage_starts_at_first_sign_and_lists_all_shards() {
+    fn outage_log_reports_start_time_and_all_affected_shards() {
         let at = |seconds| Instant::default() + Duration::from_secs(seconds);
         let mut log = OutageLog::default();
-        let mut judge =
+        let mut update =
             |now, shards: &[u64]| log.update(at(now - 2), at(now), shards.iter().copied().map(ShardId).collect());
-        assert_eq!(judge(5, &[]), None);
-        assert_eq!(judge(10, &[7]), Some((at(8), "sees an outage: shard-7 can be neither read nor written".into())));
-        assert_eq!(judge(15, &[4]), None);
+        assert_eq!(update(5, &[]), None);
+        assert_eq!(update(10, &[7]), Some((at(8), "sees an outage: shard-7 can be neither read nor written".into())));
+        assert_eq!(update(15, &[4]), None);
         let end = "sees the end of an outage of about 25 s, of shard-4 and shard-7";
-        assert_eq!(judge(33, &[]), Some((at(33), end.into())));
-        assert_eq!(judge(40, &[]), None);
+        assert_eq!(update(33, &[]), Some((at(33), end.into())));
+        assert_eq!(update(40, &[]), None);
     }
 }

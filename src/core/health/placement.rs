@@ -49,13 +49,13 @@ impl HealthPoll {
     fn unmatched_leader_settings(&self, settings: &ClusterSettings) -> Vec<Problem> {
         let is_known = |name: &&String| self.stores.values().any(|(info, _)| info.name == **name);
         let unknown = settings.avoid_leaders.iter().filter(|name| !is_known(name));
-        let mut whats: Vec<_> = unknown.map(|name| format!("avoid-leaders names {name:?}, which is no node")).collect();
+        let mut messages: Vec<_> = unknown.map(|name| format!("avoid-leaders names {name:?}, which is no node")).collect();
         if !settings.prefer_leaders.is_empty()
             && !self.up_stores().any(|info| settings.is_preferred_for_leaders(&info.labels))
         {
-            whats.push(format!("no store in use has the labels of prefer-leaders, {:?}", settings.prefer_leaders));
+            messages.push(format!("no store in use has the labels of prefer-leaders, {:?}", settings.prefer_leaders));
         }
-        whats
+        messages
             .into_iter()
             .map(|what| notice(ProblemCode::Configuration, what, "correct it with `matrixkv ctl config set`".into()))
             .collect()
@@ -64,20 +64,20 @@ impl HealthPoll {
     /// Reports problems with `label`, the top-level location label: stores that lack it or spell a value differently,
     /// or shards that would lose their quorum if all stores with one value of the label (one zone, for example) failed.
     fn failure_domain_problem(&self, label: &str, shards: &BTreeMap<ShardId, ObservedShard>) -> Option<Problem> {
-        let place = |store: StoreId| {
+        let domain = |store: StoreId| {
             let mut labels = self.stores.get(&store)?.0.labels.iter();
             labels.find(|(name, _)| name == label).map(|(_, value)| value.as_str())
         };
         let relabel = format!("set `labels` in their files, in the same spelling, and restart them; {ZONES_HELP}");
         let unlabelled: Vec<_> =
-            self.up_stores().filter(|info| place(info.id).is_none()).map(|info| &info.name).collect();
+            self.up_stores().filter(|info| domain(info.id).is_none()).map(|info| &info.name).collect();
         if !unlabelled.is_empty() {
             let what =
                 format!("location-labels has the label {label:?}, which is not set on {}", format_list(&unlabelled));
             return Some(notice(ProblemCode::Zones, what, relabel));
         }
         let mut spellings = BTreeMap::new();
-        for value in self.up_stores().filter_map(|info| place(info.id)) {
+        for value in self.up_stores().filter_map(|info| domain(info.id)) {
             let first = *spellings.entry(value.trim().to_lowercase()).or_insert(value);
             if first != value {
                 return Some(notice(
@@ -87,19 +87,19 @@ impl HealthPoll {
                 ));
             }
         }
-        let majority_in = |seen: &ObservedShard| {
-            let places: Vec<_> = seen.shard.voters().map(|peer| place(peer.store)).collect();
-            let has_most = |one: &Option<&str>| 2 * places.iter().filter(|other| *other == one).count() >= places.len();
-            places.iter().copied().find(has_most).flatten().filter(|_| places.len() >= super::REDUNDANT_VOTERS_MIN)
+        let majority_in = |observed: &ObservedShard| {
+            let domains: Vec<_> = observed.shard.voters().map(|peer| domain(peer.store)).collect();
+            let has_most = |one: &Option<&str>| 2 * domains.iter().filter(|other| *other == one).count() >= domains.len();
+            domains.iter().copied().find(has_most).flatten().filter(|_| domains.len() >= super::REDUNDANT_VOTERS_MIN)
         };
-        let crowded: Vec<_> = shards.values().filter_map(majority_in).collect();
-        let places: Vec<_> = BTreeSet::from_iter(&crowded).into_iter().map(|place| format!("{place:?}")).collect();
-        let count = crowded.len();
+        let majority_domains: Vec<_> = shards.values().filter_map(majority_in).collect();
+        let domains: Vec<_> = BTreeSet::from_iter(&majority_domains).into_iter().map(|domain| format!("{domain:?}")).collect();
+        let count = majority_domains.len();
         let all = shards.len();
         (count > 0).then(|| {
             let what = format!(
                 "{count} of {all} shards have half or more of their voters in one {label}, and stop without it: {}",
-                format_list(&places)
+                format_list(&domains)
             );
             notice(
                 ProblemCode::Zones,

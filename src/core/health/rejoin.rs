@@ -15,17 +15,17 @@ impl Diagnosis {
         let Some((own, _)) = self.poll.stores.get(&store).filter(|_| self.poll.has_responded(store)) else {
             return Some("the store of this node does not answer yet".into());
         };
-        let ranges = self.shards.values().map(|seen| seen.shard.range.clone()).collect();
+        let ranges = self.shards.values().map(|observed| observed.shard.range.clone()).collect();
         if !KeyRange::all().subtract(ranges).is_empty() {
             return Some("this node does not know all shards yet".into());
         }
-        let lacks: Vec<_> =
-            self.shards.values().filter_map(|seen| Some((seen, self.shard_blocker(seen, own)?))).collect();
-        if let Some((first, why)) = lacks.first() {
-            let count = lacks.len();
+        let blockers: Vec<_> =
+            self.shards.values().filter_map(|observed| Some((observed, self.shard_blocker(observed, own)?))).collect();
+        if let Some((first, reason)) = blockers.first() {
+            let count = blockers.len();
             let all = self.shards.len();
             let id = first.shard.id;
-            return Some(format!("{count} of {all} shards lack a replica because of this node; {id} {why}"));
+            return Some(format!("{count} of {all} shards lack a replica because of this node; {id} {reason}"));
         }
         self.prophet_blocker(own).or_else(|| self.connectivity_blocker(own))
     }
@@ -46,9 +46,9 @@ impl Diagnosis {
             let mut others = self.stores().filter(|info| info.name_and_address() != own.name_and_address());
             return others.all(|info| info.state == StoreState::Down);
         }
-        let is_out = |node: &HealthReport| node.store.is_none() || node.note(HealthNote::NotReady).is_some();
+        let is_unready = |node: &HealthReport| node.store.is_none() || node.note(HealthNote::NotReady).is_some();
         let waits = |node: &HealthReport| node.note(HealthNote::NotRejoined).is_some() && own.node < node.node;
-        others.into_iter().all(|node| is_out(node) || waits(node))
+        others.into_iter().all(|node| is_unready(node) || waits(node))
     }
 
     fn stores(&self) -> impl Iterator<Item = &StoreInfo> {
@@ -57,29 +57,29 @@ impl Diagnosis {
 
     /// Returns the reason why the shard `observed` lacks a healthy replica, if the cause is this node, whose store is
     /// `own`.
-    fn shard_blocker(&self, seen: &ObservedShard, own: &StoreInfo) -> Option<&'static str> {
+    fn shard_blocker(&self, observed: &ObservedShard, own: &StoreInfo) -> Option<&'static str> {
         // Recognise this node's earlier stores by name or by address, since a restarted container may have changed
         // either one.
-        let was_here = |info: &StoreInfo| info.name == own.name || info.raft_address == own.raft_address;
-        let is_earlier = |store| {
-            !self.poll.has_responded(store) && self.poll.stores.get(&store).is_some_and(|(info, _)| was_here(info))
+        let is_same_node = |info: &StoreInfo| info.name == own.name || info.raft_address == own.raft_address;
+        let is_previous_store = |store| {
+            !self.poll.has_responded(store) && self.poll.stores.get(&store).is_some_and(|(info, _)| is_same_node(info))
         };
-        let has_earlier = seen.shard.voters().any(|peer| is_earlier(peer.store));
-        planted!(ReadyBeforeRefill, let has_earlier = false);
-        let voters = seen.shard.voters().count();
-        if has_earlier {
+        let has_previous_store = observed.shard.voters().any(|peer| is_previous_store(peer.store));
+        planted!(ReadyBeforeRefill, let has_previous_store = false);
+        let voters = observed.shard.voters().count();
+        if has_previous_store {
             return Some("still counts on its earlier data folder");
         }
-        if !seen.shard.voters().any(|peer| peer.store == own.id) {
+        if !observed.shard.voters().any(|peer| peer.store == own.id) {
             // The shard has no voter on this node, but may be waiting for one: the replica in the node's previous data
             // directory may have been removed before its replacement became a voter.
             let wanted = self.poll.settings.as_ref().map_or(0, |settings| settings.max_replicas);
             return (voters < wanted && own.state == StoreState::Up).then_some("has too few voters, and none here");
         }
-        if seen.has_leader {
-            return seen.unhealthy_stores.contains(&own.id).then_some("has a replica here that has not caught up");
+        if observed.has_leader {
+            return observed.unhealthy_stores.contains(&own.id).then_some("has a replica here that has not caught up");
         }
-        (2 * (voters - seen.failed_stores.len()) > voters).then_some("has not elected a leader yet")
+        (2 * (voters - observed.failed_stores.len()) > voters).then_some("has not elected a leader yet")
     }
 
     fn own_report(&self, own: &StoreInfo) -> Option<&HealthReport> {
@@ -91,9 +91,9 @@ impl Diagnosis {
         let is_wanted =
             self.own_report(own)?.runs_prophet && !matches!(self.poll.leader, ProphetLeaderStatus::Unresponsive(_));
         let mut members = self.poll.members.iter();
-        let takes_part =
-            members.any(|(member, answer, _)| member.node == own.node && *answer == MemberPollStatus::Participating);
-        (is_wanted && !takes_part).then(|| "this node does not vote in Prophet yet".into())
+        let participates =
+            members.any(|(member, status, _)| member.node == own.node && *status == MemberPollStatus::Participating);
+        (is_wanted && !participates).then(|| "this node does not vote in Prophet yet".into())
     }
 
     /// Returns a reason if a running peer cannot reach the node of `own`, or has not responded to it.
@@ -102,8 +102,8 @@ impl Diagnosis {
         let of_member = member.into_iter().flat_map(|member| [&member.peer_address, &member.rpc_address]);
         let addresses: Vec<_> = [&own.raft_address, &own.client_address].into_iter().chain(of_member).collect();
         for node in self.poll.node_reports() {
-            if let Some((address, why)) = node.unreachable.iter().find(|(address, _)| addresses.contains(&address)) {
-                return Some(format!("{} cannot reach this node at {address}: {why}", node.name));
+            if let Some((address, reason)) = node.unreachable.iter().find(|(address, _)| addresses.contains(&address)) {
+                return Some(format!("{} cannot reach this node at {address}: {reason}", node.name));
             }
         }
         // A peer whose heartbeats reach Prophet is running, even if this node cannot reach it. A new Prophet leader has
@@ -133,7 +133,7 @@ mod tests {
 
     /// Builds a poll of three responding stores, of which the last two host the only shard.
     fn healthy_poll() -> HealthPoll {
-        let answer = |node| {
+        let response = |node| {
             let raft_address = format!("raft{node}");
             let client_address = format!("client{node}");
             let info = StoreInfo {
@@ -157,7 +157,7 @@ mod tests {
             leader: ProphetLeaderStatus::Active { repairs: 0, blocked: None },
             prophet_error: None,
             settings: None,
-            stores: (0..3).map(answer).collect(),
+            stores: (0..3).map(response).collect(),
             members: Vec::new(),
             routes: vec![ShardRoute { shard, leader: None, term: 1 }],
             unreachable: Vec::new(),
@@ -170,12 +170,12 @@ mod tests {
     /// Returns why the first node has not rejoined when the last store is unreachable, after applying `change` to that
     /// store's info.
     fn blocker_with_dead_peer(change: impl Fn(&mut StoreInfo)) -> String {
-        let mut call = healthy_poll();
-        call.unreachable.push(("client2".into(), "refused".into()));
-        let (info, answer) = call.stores.get_mut(&StoreId(3)).unwrap();
-        *answer = PollResponse::NoResponse;
+        let mut poll = healthy_poll();
+        poll.unreachable.push(("client2".into(), "refused".into()));
+        let (info, response) = poll.stores.get_mut(&StoreId(3)).unwrap();
+        *response = PollResponse::NoResponse;
         change(info);
-        call.diagnose().rejoin_blocker(OWN).unwrap_or_default()
+        poll.diagnose().rejoin_blocker(OWN).unwrap_or_default()
     }
 
     #[test]
@@ -193,16 +193,16 @@ mod tests {
 
     #[test]
     fn serves_before_rejoin_only_if_no_other_node_serves() {
-        let stands_in = |notes: &[HealthNote]| {
-            let mut call = healthy_poll();
-            for ((_, answer), note) in call.stores.values_mut().skip(1).zip(notes) {
-                let PollResponse::Report(node) = answer else { unreachable!() };
+        let serves_early = |notes: &[HealthNote]| {
+            let mut poll = healthy_poll();
+            for ((_, response), note) in poll.stores.values_mut().skip(1).zip(notes) {
+                let PollResponse::Report(node) = response else { unreachable!() };
                 node.notes.push(note.entry(""));
             }
-            call.diagnose().must_serve_before_rejoin(OWN)
+            poll.diagnose().must_serve_before_rejoin(OWN)
         };
-        assert!(!stands_in(&[HealthNote::NotRejoined]));
-        assert!(stands_in(&[HealthNote::NotRejoined, HealthNote::NotRejoined]));
-        assert!(stands_in(&[HealthNote::NotRejoined, HealthNote::NotReady]));
+        assert!(!serves_early(&[HealthNote::NotRejoined]));
+        assert!(serves_early(&[HealthNote::NotRejoined, HealthNote::NotRejoined]));
+        assert!(serves_early(&[HealthNote::NotRejoined, HealthNote::NotReady]));
     }
 }

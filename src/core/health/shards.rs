@@ -51,17 +51,17 @@ impl ObservedShard {
     /// remaining voters must also be able to reach each other.
     pub fn survives_without(&self, stores: &[StoreId], poll: &HealthPoll) -> bool {
         let others = || self.shard.voters().map(|peer| peer.store).filter(|store| !stores.contains(store));
-        let left: Vec<StoreId> = others().filter(|store| !self.unhealthy_stores.contains(store)).collect();
+        let remaining: Vec<StoreId> = others().filter(|store| !self.unhealthy_stores.contains(store)).collect();
         let voters = self.shard.voters().count();
         if others().count() == voters {
-            return 2 * left.len() > voters;
+            return 2 * remaining.len() > voters;
         }
-        self.has_leader && 2 * poll.max_reachable_votes(&left, true) > voters
+        self.has_leader && 2 * poll.max_reachable_votes(&remaining, true) > voters
     }
 
     /// Whether a repair may add a voter on one of `stores` that the shard would then need for its quorum. The failed
     /// voter is removed only after the new one is promoted, so the quorum is temporarily larger.
-    pub fn may_soon_need(&self, stores: &[StoreId], poll: &HealthPoll) -> bool {
+    pub fn may_need_for_replacement_voter(&self, stores: &[StoreId], poll: &HealthPoll) -> bool {
         let is_there = |peer: &Peer| stores.contains(&peer.store);
         let may_get_one = !self.unhealthy_stores.is_empty() && stores.iter().any(|store| poll.has_responded(*store));
         let may_vote = !self.shard.voters().any(is_there) && (may_get_one || self.shard.peers.iter().any(is_there));
@@ -79,13 +79,13 @@ impl HealthPoll {
             *known = if rank(known) < rank(heartbeat) { heartbeat } else { known };
         }
         let neighbours = self.store_reports().flat_map(|health_report| &health_report.neighbours);
-        let heard: BTreeSet<StoreId> = neighbours.filter(|(_, is_heard)| *is_heard).map(|(store, _)| *store).collect();
+        let reachable_stores: BTreeSet<StoreId> = neighbours.filter(|(_, is_heard)| *is_heard).map(|(store, _)| *store).collect();
         let newest = self.newest_descriptors(leaders.values().map(|heartbeat| &heartbeat.route.shard));
-        let seen = newest.into_values().map(|shard| {
+        let observed = newest.into_values().map(|shard| {
             let leader = leaders.get(&shard.id).copied().filter(|heartbeat| heartbeat.route.shard.epoch == shard.epoch);
-            (shard.id, self.observe_shard(shard, leader, &heard))
+            (shard.id, self.observe_shard(shard, leader, &reachable_stores))
         });
-        seen.collect()
+        observed.collect()
     }
 
     /// Returns the newest descriptor of each shard, excluding shards that were merged away.
@@ -113,7 +113,7 @@ impl HealthPoll {
         &self,
         shard: &Shard,
         leader: Option<&ShardHeartbeat>,
-        heard: &BTreeSet<StoreId>,
+        reachable_stores: &BTreeSet<StoreId>,
     ) -> ObservedShard {
         let is_leaderless = |peer: &Peer| {
             let own = self.store_report(peer.store);
@@ -121,11 +121,11 @@ impl HealthPoll {
         };
         let is_lost = |peer: &Peer| match self.store_report(peer.store) {
             Some(own) => own.quarantined.binary_search(&shard.id).is_ok(),
-            None => !self.has_responded(peer.store) && !heard.contains(&peer.store),
+            None => !self.has_responded(peer.store) && !reachable_stores.contains(&peer.store),
         };
         // The leader may be on a store that is running but returned no health report.
-        let is_unasked = |peer: &Peer| self.store_report(peer.store).is_none() && !is_lost(peer);
-        let has_leader = leader.is_some() || shard.voters().any(is_unasked) && !shard.voters().any(is_leaderless);
+        let lacks_report = |peer: &Peer| self.store_report(peer.store).is_none() && !is_lost(peer);
+        let has_leader = leader.is_some() || shard.voters().any(lacks_report) && !shard.voters().any(is_leaderless);
         let follows = |peer: &Peer| {
             !is_leaderless(peer)
                 && self.can_replicate(peer.store, shard.id)
@@ -147,11 +147,11 @@ impl HealthPoll {
 /// split never takes a shard's first key, so only a merge can have moved it.
 fn merged_away(mut shards: Vec<&Shard>) -> Vec<ShardId> {
     shards.sort_by_key(|shard| (&shard.range.start, Reverse(shard.epoch.version)));
-    let mut around: Vec<&Shard> = Vec::new();
+    let mut enclosing: Vec<&Shard> = Vec::new();
     shards.retain(|shard| {
-        around.retain(|other| other.range.contains(&shard.range.start));
-        around.push(shard);
-        around.iter().any(|other| other.epoch.version > shard.epoch.version)
+        enclosing.retain(|other| other.range.contains(&shard.range.start));
+        enclosing.push(shard);
+        enclosing.iter().any(|other| other.epoch.version > shard.epoch.version)
     });
     shards.into_iter().map(|shard| shard.id).collect()
 }
@@ -241,34 +241,34 @@ mod tests {
     }
 
     #[test]
-    fn broken_link_is_reported_if_only_the_last_poll_needs_it() {
+    fn broken_link_is_reported_if_stores_share_a_shard_only_in_the_latest_poll() {
         let mut poll = empty_poll();
         add_report(&mut poll, StoreId(2), vec![(StoreId(3), false)]);
         add_report(&mut poll, StoreId(3), vec![]);
-        let earlier_looks = BTreeMap::new();
-        let is_named = |poll: &HealthPoll| {
-            poll.findings(&earlier_looks).problems.iter().any(|problem| problem.what.contains("does not hear"))
+        let earlier_shards = BTreeMap::new();
+        let is_reported = |poll: &HealthPoll| {
+            poll.findings(&earlier_shards).problems.iter().any(|problem| problem.what.contains("does not hear"))
         };
-        assert!(!is_named(&poll), "no shard needs the link");
+        assert!(!is_reported(&poll), "no shard needs the link");
         poll.routes.push(ShardRoute { shard: observed_shard(&[], &[]).shard, leader: None, term: 1 });
-        assert!(is_named(&poll));
+        assert!(is_reported(&poll));
     }
 
     #[test]
-    fn store_is_needed_until_the_other_two_are_connected() {
-        for have_heard in [false, true] {
+    fn store_may_stop_only_once_the_other_two_voters_are_connected() {
+        for are_connected in [false, true] {
             let mut poll = empty_poll();
             for (id, other) in [(StoreId(2), StoreId(3)), (StoreId(3), StoreId(2))] {
-                add_report(&mut poll, id, if have_heard { vec![(other, true)] } else { vec![] });
+                add_report(&mut poll, id, if are_connected { vec![(other, true)] } else { vec![] });
             }
-            assert_eq!(observed_shard(&[], &[]).survives_without(&[StoreId(1)], &poll), have_heard);
+            assert_eq!(observed_shard(&[], &[]).survives_without(&[StoreId(1)], &poll), are_connected);
         }
     }
 
     #[test]
     fn degraded_shard_needs_the_store_of_its_replacement_voter() {
         let mut poll = empty_poll();
-        let needs_a_fourth = |seen: ObservedShard, poll: &HealthPoll| seen.may_soon_need(&[StoreId(4)], poll);
+        let needs_a_fourth = |observed: ObservedShard, poll: &HealthPoll| observed.may_need_for_replacement_voter(&[StoreId(4)], poll);
         assert!(needs_a_fourth(observed_shard(&[1], &[4]), &poll));
         assert!(!needs_a_fourth(observed_shard(&[1], &[]), &poll), "a silent store gets no replica");
         poll.stores.insert(StoreId(4), (store(3, Responsiveness::Responsive).info, PollResponse::NoReport));

@@ -14,9 +14,9 @@ impl ObservedCluster {
         let is_behind = |store: &&ObservedStore| {
             // A store first reports its data directory's cluster version in a heartbeat, not at registration. Only a
             // heartbeat carries the disk capacity, so a nonzero capacity shows that the version is known.
-            let has_old_folder =
-                store.info.data_dir_version < newest && store.info.capacity > 0 && !holds_upgrade(store);
-            store.info.true_build() < newest || store.responsiveness != Responsiveness::Responsive && has_old_folder
+            let has_old_data_dir =
+                store.info.data_dir_version < newest && store.info.capacity > 0 && !is_holding_back_upgrade(store);
+            store.info.true_build() < newest || store.responsiveness != Responsiveness::Responsive && has_old_data_dir
         };
         let older = self.stores.values().filter(is_behind).map(|store| store.info.id).collect();
         let behind = self.store_names(&older);
@@ -33,7 +33,7 @@ impl ObservedCluster {
     /// Reports the nodes that hold the cluster at its old version, so that a rollback remains possible.
     pub(super) fn held_upgrade_problem(&self) -> Option<Problem> {
         let holding: BTreeSet<_> =
-            self.stores.values().filter(|store| holds_upgrade(store)).map(|store| store.info.id).collect();
+            self.stores.values().filter(|store| is_holding_back_upgrade(store)).map(|store| store.info.id).collect();
         (!holding.is_empty()).then(|| Problem {
             code: ProblemCode::UpgradeHeld,
             severity: Severity::Notice,
@@ -45,6 +45,6 @@ impl ObservedCluster {
     }
 }
 
-fn holds_upgrade(store: &ObservedStore) -> bool {
+fn is_holding_back_upgrade(store: &ObservedStore) -> bool {
     store.info.held_build.is_some()
 }

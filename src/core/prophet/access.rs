@@ -75,11 +75,11 @@ impl Prophet {
                      bypass the users. {UNTRUSTED_NETWORK_HELP}"
                 )));
             }
-            let has_newcomer = self
+            let is_node_joining = self
                 .pending
                 .values()
-                .any(|waiting| matches!(waiting, PendingRequest::Register(_) | PendingRequest::Join(..)));
-            if has_newcomer || !self.group.has_applied_own_term() {
+                .any(|request| matches!(request, PendingRequest::Register(_) | PendingRequest::Join(..)));
+            if is_node_joining || !self.group.has_applied_own_term() {
                 return Some(ProphetReply::RetryLater("a node may be joining the cluster".into()));
             }
         }
@@ -123,10 +123,10 @@ impl Prophet {
     }
 
     fn change_users(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
-        self.propose_or_postpone(PendingRequest::UserChange(Some(ticket)), command)
+        self.propose_or_reply_retry(PendingRequest::UserChange(Some(ticket)), command)
     }
 
     fn pending_user_changes(&self) -> usize {
-        self.pending.values().filter(|waiting| matches!(waiting, PendingRequest::UserChange(_))).count()
+        self.pending.values().filter(|request| matches!(request, PendingRequest::UserChange(_))).count()
     }
 }

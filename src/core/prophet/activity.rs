@@ -94,18 +94,18 @@ fn rate_of_sample(Activity { window, requests, samples, .. }: &Activity) -> f64 
 pub(super) struct MergeTracker {
     /// The merges that Prophet has told shard leaders to perform. Each merge has an entry for both of its shards, which
     /// holds the id of the right-hand shard and the time when the merge was requested.
-    pub ordered: BTreeMap<ShardId, (ShardId, Instant)>,
+    pub requested: BTreeMap<ShardId, (ShardId, Instant)>,
     /// The merged shards that this leader has proposed to drop from the metadata, with the time of the proposal.
     pub dropping: BTreeMap<ShardId, Instant>,
     /// Shards that were dropped from the metadata as merged, but whose leader still sends heartbeats. Each has its key
     /// range and the time of its last heartbeat.
-    pub dropped_with_leader: BTreeMap<ShardId, (KeyRange, Instant)>,
+    pub merged_but_reporting: BTreeMap<ShardId, (KeyRange, Instant)>,
 }
 
 impl MergeTracker {
     /// Whether a shard that was dropped as merged, and that overlaps `range`, has sent a heartbeat since `since`. Such
     /// a shard still has its rows, and is trying to merge them into its neighbour.
-    pub fn has_dropped_leader_in(&self, range: &KeyRange, since: Instant) -> bool {
-        self.dropped_with_leader.values().any(|(own, heard)| *heard >= since && own.overlaps(range))
+    pub fn has_merged_shard_reported_in(&self, range: &KeyRange, since: Instant) -> bool {
+        self.merged_but_reporting.values().any(|(dropped_range, heard_at)| *heard_at >= since && dropped_range.overlaps(range))
     }
 }

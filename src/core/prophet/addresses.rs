@@ -18,25 +18,25 @@ const CACHED_ADDRESSES_MAX: usize = 16;
 pub(super) type MemberAddressCache = BTreeMap<ReplicaId, (MemberInfo, Option<MemberInfo>)>;
 
 impl Prophet {
-    pub(super) fn record_member_addresses(&mut self, now: MemberInfo) {
-        let known = self.meta().and_then(|meta| meta.member(now.id)).cloned();
-        self.address_cache.remove(&now.id);
-        if known.as_ref().is_some_and(|known| known.node != now.node || known.clone().with_addresses_of(&now) == *known)
+    pub(super) fn record_member_addresses(&mut self, current: MemberInfo) {
+        let known = self.meta().and_then(|meta| meta.member(current.id)).cloned();
+        self.address_cache.remove(&current.id);
+        if known.as_ref().is_some_and(|known| known.node != current.node || known.clone().with_addresses_of(&current) == *known)
         {
             return;
         }
         if self.address_cache.len() >= CACHED_ADDRESSES_MAX {
             self.address_cache.pop_first();
         }
-        self.address_cache.insert(now.id, (now, known));
+        self.address_cache.insert(current.id, (current, known));
     }
 
     /// Returns the member `id` with its latest known addresses.
     pub(super) fn member(&self, id: ReplicaId) -> Option<&MemberInfo> {
         let known = self.meta().and_then(|meta| meta.member(id));
-        let heard = self.address_cache.get(&id).filter(|(_, before)| before.as_ref() == known);
-        planted!(IgnoreUnknownMember, let heard = heard.filter(|_| known.is_some()));
-        heard.map(|(now, _)| now).or(known)
+        let cached = self.address_cache.get(&id).filter(|(_, before)| before.as_ref() == known);
+        planted!(IgnoreUnknownMember, let cached = cached.filter(|_| known.is_some()));
+        cached.map(|(current, _)| current).or(known)
     }
 
     /// Returns this member with its configured addresses, or `None` if it has no metadata entry yet.
@@ -66,17 +66,17 @@ impl Prophet {
     /// Announces this member's addresses to the configured `join_addresses`, once per election timeout while it knows
     /// no leader.
     pub(super) fn announce_if_leaderless(&mut self) {
-        let is_time = self.ticks.is_multiple_of(self.config.group.election_ticks as u64);
-        if !is_time || !self.group.status().leader.is_none() {
+        let is_due = self.ticks.is_multiple_of(self.config.group.election_ticks as u64);
+        if !is_due || !self.group.status().leader.is_none() {
             return;
         }
         let Some(own) = self.own_info() else { return };
-        let calls = self.config.join_addresses.iter().map(|address| Send::Announce {
+        let announcements = self.config.join_addresses.iter().map(|address| Send::Announce {
             address: address.clone(),
             from: Box::new(own.clone()),
             is_forwarded: false,
         });
-        self.next_ready.send_before_commit.extend(calls);
+        self.next_ready.send_before_commit.extend(announcements);
     }
 
     /// Handles an address announcement from a member that knows no leader. A follower forwards it once, so that the

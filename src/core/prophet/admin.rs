@@ -27,14 +27,14 @@ impl Prophet {
             return Some(self.unallocated_id_error(request).map_or_else(later, ProphetReply::Refused));
         }
         if let AdminRequest::GiveUp(store) = request
-            && let Some(why) = self.give_up_retry_reason(store)
+            && let Some(reason) = self.give_up_retry_reason(store)
         {
-            return Some(ProphetReply::RetryLater(why));
+            return Some(ProphetReply::RetryLater(reason));
         }
         if let AdminRequest::Drain(store) = request
-            && let Some(why) = self.drain_retry_reason(store)
+            && let Some(reason) = self.drain_retry_reason(store)
         {
-            return Some(ProphetReply::RetryLater(why));
+            return Some(ProphetReply::RetryLater(reason));
         }
         if let AdminRequest::TransferLeader(shard, store) = request
             && self.is_voter_unresponsive(shard, store)
@@ -44,7 +44,7 @@ impl Prophet {
                 self.store_name(store)
             )));
         }
-        let done = match request {
+        let result = match request {
             AdminRequest::TransferLeader(shard, store) => self.transfer_leader(shard, store),
             AdminRequest::AddReplica(shard, store) => self.add_replica(shard, store),
             AdminRequest::RemoveReplica(shard, store) => self.remove_replica(shard, store),
@@ -56,7 +56,7 @@ impl Prophet {
             AdminRequest::GiveUp(store) => self.check_give_up(store).map(|()| Some((store, StoreState::Lost))),
             AdminRequest::RemoveMember(_) => unreachable!("it was handled above"),
         };
-        match done {
+        match result {
             Ok(None) => Some(ProphetReply::Accepted),
             Ok(Some((store, state))) => {
                 self.record_decision(format!("an administrator sets {} to {}", self.store_name(store), state.name()));
@@ -72,7 +72,7 @@ impl Prophet {
                 }
                 self.propose_for_admin(ticket, &Command::SetStoreState { store, state })
             }
-            Err(why) => Some(self.rejection_reply(request, why)),
+            Err(reason) => Some(self.rejection_reply(request, reason)),
         }
     }
 
@@ -80,27 +80,27 @@ impl Prophet {
     /// operator. The operator was planned from a heartbeat that may predate the other change, so the command itself may
     /// still be valid.
     pub(super) fn replan_admin_command(&mut self, shard: ShardId, goal: ShardStep) {
-        let begun = match goal {
+        let result = match goal {
             ShardStep::TransferLeader(peer) => self.transfer_leader(shard, peer.store),
             ShardStep::Put(peer) => self.add_replica(shard, peer.store),
             ShardStep::Remove(peer) => self.remove_replica(shard, peer.store),
         };
-        if let Err(why) = begun {
+        if let Err(reason) = result {
             self.log_decision(
                 DecisionKind::Move,
-                format!("{shard}: the administrator's command no longer applies: {why}"),
+                format!("{shard}: the administrator's command no longer applies: {reason}"),
             );
         }
     }
 
     /// Builds the response to a command that cannot start: retryable if the obstacle is transient, and final otherwise.
-    fn rejection_reply(&self, request: AdminRequest, why: String) -> ProphetReply {
+    fn rejection_reply(&self, request: AdminRequest, reason: String) -> ProphetReply {
         use AdminRequest::*;
         if let TransferLeader(shard, store) | AddReplica(shard, store) | RemoveReplica(shard, store) = request
             && self.known_store_state(store).is_ok()
-            && let Some(why) = self.unreported_reason(shard)
+            && let Some(reason) = self.unreported_reason(shard)
         {
-            return ProphetReply::RetryLater(why);
+            return ProphetReply::RetryLater(reason);
         }
         let is_transient = match request {
             TransferLeader(shard, store) | RemoveReplica(shard, store) => self.is_being_added(shard, store),
@@ -110,12 +110,12 @@ impl Prophet {
             // store is alive, and a retry would succeed as soon as that store misses a few heartbeats.
             Drain(_) | Undrain(_) | GiveUp(_) | RemoveMember(_) => false,
         };
-        if is_transient { ProphetReply::RetryLater(why) } else { ProphetReply::Refused(why) }
+        if is_transient { ProphetReply::RetryLater(reason) } else { ProphetReply::Refused(reason) }
     }
 
     /// Records that the id `shard` was allocated for a split, so that an admin command for that shard is retried rather
     /// than rejected until the shard reports.
-    pub(super) fn expect_shard(&mut self, shard: ShardId) {
+    pub(super) fn record_split_shard_id(&mut self, shard: ShardId) {
         self.leader.view_mut().split_ids.insert(shard, self.now);
         if self.leader.view().split_ids.len() > SPLIT_IDS_MAX {
             self.leader.view_mut().split_ids.pop_first();
@@ -134,7 +134,7 @@ impl Prophet {
             .view()
             .split_ids
             .get(&shard)
-            .is_some_and(|given| self.now.since(*given) < self.warmup_timeout());
+            .is_some_and(|allocated_at| self.now.since(*allocated_at) < self.warmup_timeout());
         (is_new || meta.shards().contains_key(&shard)).then(|| format!("{shard} has no leader that Prophet knows of"))
     }
 
@@ -189,7 +189,7 @@ impl Prophet {
     /// Whether the shard has a voter on `store` that is unresponsive to Prophet or to the shard's leader.
     fn is_voter_unresponsive(&self, shard: ShardId, store: StoreId) -> bool {
         self.leader.view().shards.get(&shard).is_some_and(|heartbeat| {
-            let is_missed = |peer: &Peer| heartbeat.silence(peer.replica).is_some();
+            let is_down = |peer: &Peer| heartbeat.silence(peer.replica).is_some();
             heartbeat
                 .route
                 .shard
@@ -197,7 +197,7 @@ impl Prophet {
                 // Consider only voters. A learner could not lead even if it responded, so a leader transfer to it must
                 // be rejected rather than retried.
                 .filter(|peer| peer.role == PeerRole::Voter)
-                .is_some_and(|peer| is_missed(peer) || self.store_responsiveness(store) != Responsiveness::Responsive)
+                .is_some_and(|peer| is_down(peer) || self.store_responsiveness(store) != Responsiveness::Responsive)
         })
     }
 
@@ -222,8 +222,8 @@ impl Prophet {
         self.known_store_state(store)?;
         let heartbeat = self.last_heartbeat(shard)?;
         let cluster = self.scheduling_view().ok_or("Prophet has no data yet")?;
-        if let Some(why) = cluster.placement_blocker(&heartbeat.route.shard, store) {
-            return Err(format!("{store} takes no replica of {shard}: {why}"));
+        if let Some(reason) = cluster.placement_blocker(&heartbeat.route.shard, store) {
+            return Err(format!("{store} takes no replica of {shard}: {reason}"));
         }
         let draft = OperatorDraft {
             add: Some(store),
@@ -263,10 +263,10 @@ impl Prophet {
             StoreState::Up | StoreState::Down => {}
         }
         let cluster = self.scheduling_view().ok_or("Prophet has no data yet")?;
-        let left = cluster.usable_stores().filter(|other| *other != store).count();
+        let remaining = cluster.usable_stores().filter(|other| *other != store).count();
         let wanted = cluster.settings.max_replicas;
-        if left < wanted {
-            return Err(format!("{left} stores would be left in use, and each shard wants {wanted} replicas"));
+        if remaining < wanted {
+            return Err(format!("{remaining} stores would be left in use, and each shard wants {wanted} replicas"));
         }
         Ok(())
     }
@@ -321,16 +321,16 @@ impl Prophet {
 
     /// Explains why balancing does not move the shard's leader or replicas.
     fn explain_no_move(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Vec<String> {
-        if let Some(why) = scheduler::balance_blocker(cluster, heartbeat) {
-            return vec![format!("it is not moved for balance or location: {why}")];
+        if let Some(reason) = scheduler::balance_blocker(cluster, heartbeat) {
+            return vec![format!("it is not moved for balance or location: {reason}")];
         }
         let reasons = [
             ("leadership", OperatorKind::BalanceLeaders, scheduler::leaders::explain_no_move(cluster, heartbeat)),
             ("replica", OperatorKind::BalanceShards, scheduler::shards::explain_no_move(cluster, heartbeat)),
         ];
-        let reasons = reasons.into_iter().map(|(what, kind, why)| match cluster.limit_reached(kind) {
+        let reasons = reasons.into_iter().map(|(what, kind, reason)| match cluster.limit_reached(kind) {
             Some(limit) => format!("no {what} is moved for balance: {limit} operators are under way"),
-            None => format!("its {what}, as far as balance goes: {why}"),
+            None => format!("its {what}, as far as balance goes: {reason}"),
         });
         reasons.collect()
     }
@@ -339,8 +339,8 @@ impl Prophet {
     pub(super) fn explain(&self, shard: ShardId) -> Result<Vec<String>, String> {
         let heartbeat = match self.last_heartbeat(shard) {
             Ok(heartbeat) => heartbeat,
-            Err(why) => {
-                let blocked = self.leader.view().blocked.get(&shard).ok_or(why)?;
+            Err(reason) => {
+                let blocked = self.leader.view().blocked.get(&shard).ok_or(reason)?;
                 return Ok(vec![format!("nothing can be done: {blocked}")]);
             }
         };
@@ -352,8 +352,8 @@ impl Prophet {
             let next = &info.steps[operator.steps_done.min(info.steps.len() - 1)];
             lines.push(format!("operator {} ({}): {} is next", info.kind, info.reason, next));
         }
-        if let Some(why) = self.leader.view().blocked.get(&shard) {
-            lines.push(format!("nothing can be done: {why}"));
+        if let Some(reason) = self.leader.view().blocked.get(&shard) {
+            lines.push(format!("nothing can be done: {reason}"));
         }
         for (replica, silent) in &heartbeat.down {
             lines.push(format!("{replica} has been silent for {silent:.1?}"));
@@ -366,7 +366,7 @@ impl Prophet {
         for store in cluster.stores.keys() {
             let score = cluster.load_score(*store);
             lines.push(match cluster.placement_blocker(&heartbeat.route.shard, *store) {
-                Some(why) => format!("{store} (score {score:.1}) takes no replica of it: {why}"),
+                Some(reason) => format!("{store} (score {score:.1}) takes no replica of it: {reason}"),
                 None => format!("{store} (score {score:.1}) could take a replica of it"),
             });
         }

@@ -151,11 +151,11 @@ impl Cluster<'_> {
     /// Returns the space level that the store would have with the free bytes computed by `free`. A store that has not
     /// reported its capacity counts as empty.
     fn space_level_with_free(&self, store: StoreId, free: impl FnOnce(&ReportedStore, u64) -> u64) -> SpaceLevel {
-        let Some(heard) = self.view.stores.get(&store).filter(|heard| heard.info.capacity > 0) else {
+        let Some(report) = self.view.stores.get(&store).filter(|report| report.info.capacity > 0) else {
             return SpaceLevel::Ample;
         };
-        let StoreInfo { capacity, available, .. } = heard.info;
-        match 1.0 - free(heard, available.min(capacity)) as f64 / capacity as f64 {
+        let StoreInfo { capacity, available, .. } = report.info;
+        match 1.0 - free(report, available.min(capacity)) as f64 / capacity as f64 {
             used if used > self.settings.low_space_ratio => SpaceLevel::Full,
             used if used > self.settings.high_space_ratio => SpaceLevel::Tight,
             _ => SpaceLevel::Ample,
@@ -170,18 +170,18 @@ impl Cluster<'_> {
     /// Returns the space level that the store would have after receiving its in-flight replicas and a new one of
     /// `bytes`.
     pub(super) fn space_level_after_add(&self, store: StoreId, bytes: u64) -> SpaceLevel {
-        self.space_level_with_free(store, |heard, available| available.saturating_sub(needed_bytes(heard, bytes)))
+        self.space_level_with_free(store, |report, available| available.saturating_sub(needed_bytes(report, bytes)))
     }
 
     /// Whether the store will still be full after reclaiming the space of replicas that are being removed or were just
     /// removed.
     pub(super) fn must_shed_replicas(&self, store: StoreId) -> bool {
-        let free = |heard: &ReportedStore, available: u64| {
-            let going = self.view.operators.outgoing_shards(store).map(|shard| self.view.shard_size(shard));
+        let free = |report: &ReportedStore, available: u64| {
+            let outgoing = self.view.operators.outgoing_shards(store).map(|shard| self.view.shard_size(shard));
             // Count the space used since the previous heartbeat as free, so that a store sheds replicas one heartbeat
             // after it becomes full. Several disks may fill up together, and the delay lets the target stores report
             // that they are full too.
-            going.chain([heard.reclaimable.bytes, heard.newly_used_bytes]).fold(available, u64::saturating_add)
+            outgoing.chain([report.reclaimable.bytes, report.newly_used_bytes]).fold(available, u64::saturating_add)
         };
         self.space_level_with_free(store, free) == SpaceLevel::Full
     }
@@ -191,12 +191,12 @@ impl Cluster<'_> {
     /// ones excluded.
     pub fn load_score(&self, store: StoreId) -> f64 {
         let load = self.view.load(store);
-        let held = (load.replicas as f64 + load.bytes as f64 / self.average_replica_bytes()) / 2.0;
+        let current = (load.replicas as f64 + load.bytes as f64 / self.average_replica_bytes()) / 2.0;
         // Count a moving replica as at least average-sized, since a small one may grow before it arrives.
         let weight = |shard| self.replica_weight(self.view.shard_size(shard)).max(1.0);
-        let coming: f64 = self.view.operators.incoming_shards(store).map(weight).sum();
-        let going: f64 = self.view.operators.outgoing_shards(store).map(weight).sum();
-        (held + coming - going) / self.view.capacity_share(store)
+        let incoming: f64 = self.view.operators.incoming_shards(store).map(weight).sum();
+        let outgoing: f64 = self.view.operators.outgoing_shards(store).map(weight).sum();
+        (current + incoming - outgoing) / self.view.capacity_share(store)
     }
 
     /// Returns the store's [load score](Self::load_score) after adding a replica of the given weight. The score is
@@ -241,8 +241,8 @@ impl Cluster<'_> {
         if labels == 0 {
             return false;
         }
-        let taken: BTreeSet<Vec<_>> = others.map(|store| self.location_of(store).take(labels).collect()).collect();
-        self.location_counts.get(labels).is_none_or(|places| taken.len() < *places)
+        let occupied: BTreeSet<Vec<_>> = others.map(|store| self.location_of(store).take(labels).collect()).collect();
+        self.location_counts.get(labels).is_none_or(|locations| occupied.len() < *locations)
     }
 
     /// Returns the store's value for each location label.
@@ -254,18 +254,18 @@ impl Cluster<'_> {
     /// there is none. Also fails if a store with better isolation is only temporarily busy, so that the shard waits for
     /// it.
     pub fn select_store(&self, shard: &Shard, leaving: Option<ReplicaId>) -> Result<StoreId, String> {
-        let stay = || shard.peers.iter().filter(|peer| Some(peer.replica) != leaving).map(|peer| peer.store);
-        let mut fit = Vec::new();
-        let mut unfit = BTreeMap::new();
+        let remaining_stores = || shard.peers.iter().filter(|peer| Some(peer.replica) != leaving).map(|peer| peer.store);
+        let mut eligible = Vec::new();
+        let mut blocked = BTreeMap::new();
         for store in self.stores.keys().copied() {
             match self.placement_blocker(shard, store) {
-                Some(why) => drop(unfit.insert(store, why)),
-                None => fit.push(store),
+                Some(reason) => drop(blocked.insert(store, reason)),
+                None => eligible.push(store),
             }
         }
         let size = self.view.shard_size(shard.id);
-        let ranked = fit.into_iter().map(|store| {
-            let rank = (self.isolation(store, stay()), Reverse(self.space_level_after_add(store, size)));
+        let ranked = eligible.into_iter().map(|store| {
+            let rank = (self.isolation(store, remaining_stores()), Reverse(self.space_level_after_add(store, size)));
             (rank, self.load_score_after_add(store, self.replica_weight(size)), store)
         });
         let Some(((isolation, _), _, best)) =
@@ -274,12 +274,12 @@ impl Cluster<'_> {
             return Err(format!(
                 "no store takes a replica of {}: {}",
                 shard.id,
-                join_reasons(&unfit.into_values().collect())
+                join_reasons(&blocked.into_values().collect())
             ));
         };
-        let is_awaited = |store| self.isolation(store, stay()) > isolation && self.is_temporarily_busy(shard, store);
-        match unfit.into_iter().find(|(store, _)| is_awaited(*store)) {
-            Some((store, why)) => Err(format!("it waits for {store}, which keeps its replicas further apart: {why}")),
+        let is_awaited = |store| self.isolation(store, remaining_stores()) > isolation && self.is_temporarily_busy(shard, store);
+        match blocked.into_iter().find(|(store, _)| is_awaited(*store)) {
+            Some((store, reason)) => Err(format!("it waits for {store}, which keeps its replicas further apart: {reason}")),
             None => Ok(best),
         }
     }
@@ -289,9 +289,9 @@ impl Cluster<'_> {
     fn is_temporarily_busy(&self, shard: &Shard, store: StoreId) -> bool {
         let Some(info) = self.stores.get(&store).filter(|_| self.could_host(shard, store)) else { return false };
         match self.view.stores.get(&store) {
-            Some(heard) => {
+            Some(report) => {
                 let is_receiving = self.target_blocker(store).is_some() && self.is_alive(store);
-                is_receiving && heard.received_at.since(heard.last_progress_at) <= STUCK_STORE_TIMEOUT
+                is_receiving && report.received_at.since(report.last_progress_at) <= STUCK_STORE_TIMEOUT
             }
             None => self.view.time_since_heartbeat(store, self.now) <= info.silence_max(),
         }
@@ -314,7 +314,7 @@ impl Cluster<'_> {
 
     /// Whether the store accepts writes, based on the free space that it last reported.
     pub fn accepts_writes(&self, store: StoreId) -> bool {
-        self.view.stores.get(&store).is_none_or(|heard| heard.info.capacity == 0 || heard.info.available > 0)
+        self.view.stores.get(&store).is_none_or(|report| report.info.capacity == 0 || report.info.available > 0)
     }
 
     /// Returns the strongest reason not to place leaders on `store`.
@@ -332,7 +332,7 @@ impl Cluster<'_> {
     /// Returns the reason why balancing must not move a leader from `source` to `target`, if any.
     pub(super) fn leader_move_blocker(&self, source: StoreId, target: StoreId) -> Option<LeaderPenalty> {
         match self.leader_penalty(target) {
-            handicap if handicap > self.leader_penalty(source) || handicap >= LeaderPenalty::Corrupt => Some(handicap),
+            penalty if penalty > self.leader_penalty(source) || penalty >= LeaderPenalty::Corrupt => Some(penalty),
             _ => self.view.slow_detector.is_suspect(target).then_some(LeaderPenalty::Slow),
         }
     }
@@ -349,17 +349,17 @@ impl Cluster<'_> {
         // After a restore, only the shards with the fewest voters may use full stores. Space may run out, so every
         // shard must get its second replica before any gets its third.
         let voters = shard.voters().count();
-        let regains =
+        let is_rebuilding =
             self.restore_min_voters.is_some_and(|fewest| voters <= fewest) && voters < self.settings.max_replicas;
-        planted!(RestoreOneReplica, let regains = false);
+        planted!(RestoreOneReplica, let is_rebuilding = false);
         let fits = || {
-            let needed = |heard: &ReportedStore| needed_bytes(heard, self.view.shard_size(shard.id));
-            let heard = self.view.stores.get(&store);
-            heard.is_some_and(|heard| {
-                heard.info.available.saturating_sub(needed(heard)) > heard.info.capacity / RESTORE_HEADROOM_DIVISOR
+            let needed = |report: &ReportedStore| needed_bytes(report, self.view.shard_size(shard.id));
+            let report = self.view.stores.get(&store);
+            report.is_some_and(|report| {
+                report.info.available.saturating_sub(needed(report)) > report.info.capacity / RESTORE_HEADROOM_DIVISOR
             })
         };
-        !self.is_full(store) || regains && fits()
+        !self.is_full(store) || is_rebuilding && fits()
     }
 
     /// Counts the replicas of at least `bytes` that operators are adding to `store` and that have not caught up yet.
@@ -411,8 +411,8 @@ impl Cluster<'_> {
 }
 
 /// Returns the disk space needed for a new replica of `bytes` plus the store's in-flight replicas.
-fn needed_bytes(heard: &ReportedStore, bytes: u64) -> u64 {
-    heard.incoming_bytes.saturating_add(bytes).saturating_mul(SPACE_AMPLIFICATION)
+fn needed_bytes(report: &ReportedStore, bytes: u64) -> u64 {
+    report.incoming_bytes.saturating_add(bytes).saturating_mul(SPACE_AMPLIFICATION)
 }
 
 fn join_reasons(reasons: &BTreeSet<String>) -> String {

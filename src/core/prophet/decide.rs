@@ -55,7 +55,7 @@ impl Prophet {
         let Some(meta) = self.meta() else { return false };
         let is_expected = |store: &&StoreInfo| !store.state.is_gone() && store.state != StoreState::Down;
         let stores = || meta.stores().values().filter(is_expected).count();
-        let most = |heard: usize, all: usize| heard as f64 >= all as f64 * WARMUP_FRACTION;
+        let most = |reported: usize, all: usize| reported as f64 >= all as f64 * WARMUP_FRACTION;
         // This runs for every shard heartbeat, so count the stores only if the cheaper checks do not decide.
         self.now.since(self.leader.view().leader_since) > self.warmup_timeout()
             || most(self.leader.view().shards.len(), meta.shards().len())
@@ -67,8 +67,8 @@ impl Prophet {
     pub(super) fn advance_shard(&mut self, shard: ShardId) -> Option<ShardOrder> {
         let view = self.leader.view_mut();
         let heartbeat = view.shards.get(&shard)?;
-        let commanded = view.operators.get(shard).filter(|operator| operator.kind == OperatorKind::Admin);
-        let goal = commanded.and_then(|operator| operator.steps.last().copied());
+        let admin_operator = view.operators.get(shard).filter(|operator| operator.kind == OperatorKind::Admin);
+        let goal = admin_operator.and_then(|operator| operator.steps.last().copied());
         if let Some(outcome) = view.operators.observe(heartbeat, self.now) {
             self.log_decision(DecisionKind::OperatorEnd, format!("{shard}: operator {}", outcome.text()));
             // The checkers recreate Prophet's own operators, but an admin command must be retried explicitly.
@@ -89,7 +89,7 @@ impl Prophet {
     fn take_order(&mut self, shard: ShardId) -> Option<ShardOrder> {
         let order = self.next_safe_order(shard);
         let is_withheld = order.is_none() && self.leader.view().operators.get(shard).is_some();
-        self.leader.get_mut().set_unsent(shard, is_withheld);
+        self.leader.get_mut().set_has_unsent_step(shard, is_withheld);
         order
     }
 
@@ -129,20 +129,20 @@ impl Prophet {
             // The shard has lost its quorum, so it has no leader to execute an operator.
             return;
         }
-        let verdict = match replicas::check(&cluster, heartbeat) {
+        let result = match replicas::check(&cluster, heartbeat) {
             CheckResult::Healthy => location::check(&cluster, heartbeat),
-            trouble => trouble,
+            result => result,
         };
-        let blocked = match verdict {
+        let blocked = match result {
             CheckResult::Healthy => None,
-            CheckResult::Blocked(why) => Some(why),
+            CheckResult::Blocked(reason) => Some(reason),
             CheckResult::NeedsOperator(draft) => match cluster.blocked_by_limit(draft.kind, &draft.reason) {
-                Some(why) => Some(why),
+                Some(reason) => Some(reason),
                 None => self.start_operator(shard, draft).err(),
             },
         };
         match blocked {
-            Some(why) => drop(self.leader.view_mut().blocked.insert(shard, why)),
+            Some(reason) => drop(self.leader.view_mut().blocked.insert(shard, reason)),
             None => drop(self.leader.view_mut().blocked.remove(&shard)),
         }
     }
@@ -156,8 +156,8 @@ impl Prophet {
             }
             self.next_patrol = self.now + self.shard_heartbeat_interval();
         }
-        let part = self.leader.get_mut().next_patrol_batch(PATROL_BATCH_SIZE.get());
-        part.into_iter().for_each(|shard| self.run_checkers(shard));
+        let batch = self.leader.get_mut().next_patrol_batch(PATROL_BATCH_SIZE.get());
+        batch.into_iter().for_each(|shard| self.run_checkers(shard));
     }
 
     /// Runs the checkers again on some shards whose repair is blocked. Called after an operator has advanced, which may
@@ -187,8 +187,8 @@ impl Prophet {
         let new = match draft.add {
             Some(store) => {
                 let replica = ReplicaId(self.leader.get_mut().allocate_ids(1).ok_or("Prophet is allocating ids")?);
-                if let Some(heard) = self.leader.view_mut().stores.get_mut(&store) {
-                    heard.incoming_bytes += size;
+                if let Some(report) = self.leader.view_mut().stores.get_mut(&store) {
+                    report.incoming_bytes += size;
                 }
                 Some(Peer { replica, store, role: PeerRole::Learner })
             }
@@ -220,7 +220,7 @@ impl Prophet {
         };
         self.leader.view_mut().blocked.remove(&shard);
         self.leader.view_mut().operators.start(shard, operator, self.now);
-        self.leader.get_mut().set_unsent(shard, true);
+        self.leader.get_mut().set_has_unsent_step(shard, true);
         Ok(())
     }
 
@@ -249,20 +249,20 @@ impl Prophet {
             let leader = self.leader.view().shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
             leader.is_some_and(|leader| leader.store == store)
         };
-        let fetched: Vec<_> = self.leader.get().unsent_shards().filter(leads).collect();
-        fetched.into_iter().filter_map(|shard| self.take_order(shard)).collect()
+        let shards: Vec<_> = self.leader.get().shards_with_unsent_step().filter(leads).collect();
+        shards.into_iter().filter_map(|shard| self.take_order(shard)).collect()
     }
 
     /// Cancels operators that are unsafe or have timed out, then runs the periodic check of all shards and the
     /// balancing schedulers.
     pub(super) fn schedule(&mut self) {
-        let weakening = self
+        let unsafe_operators = self
             .leader
             .view()
             .operators
             .running()
             .filter(|(shard, operator)| self.removes_live_voter_first(**shard, operator));
-        for shard in weakening.map(|(shard, _)| *shard).collect::<Vec<_>>() {
+        for shard in unsafe_operators.map(|(shard, _)| *shard).collect::<Vec<_>>() {
             // The operator would remove a live voter while another voter is down. Cancelling it leaves the shard with a
             // surplus voter, and the replica checker then removes the one that is down.
             self.leader.view_mut().operators.cancel(shard, "the store of another voter is down", self.now);
@@ -270,8 +270,8 @@ impl Prophet {
         let Some(meta) = self.group.machine() else { return };
         let in_use = |store| meta.stores().get(&store).is_some_and(|store| store.state == StoreState::Up);
         let mut operators = std::mem::take(&mut self.leader.view_mut().operators);
-        let catch_up = CATCH_UP_TIMEOUT.max(self.save_interval());
-        let is_heard = |store| {
+        let catch_up = CATCH_UP_TIMEOUT.max(self.heartbeat_save_interval());
+        let is_alive = |store| {
             planted!(WaitForSilentStore, return true);
             self.leader.view().is_alive(store, self.now)
         };
@@ -282,7 +282,7 @@ impl Prophet {
             peer if self.leader.view().is_quarantined_by_id(shard, peer) => Some("its new replica is quarantined"),
             // The target store has stopped sending heartbeats. The new replica holds nothing of value yet, so choose
             // another store instead of waiting.
-            peer if !is_heard(peer.store) => Some("the target store is silent"),
+            peer if !is_alive(peer.store) => Some("the target store is silent"),
             // The new replica does not respond to its leader. A shard has only one operator at a time, so cancel this
             // one to let a checker remove that replica.
             peer if self.is_replica_down(shard, peer.replica) => Some("its new replica is silent"),
@@ -299,24 +299,24 @@ impl Prophet {
     /// Starts operators until the `nth` scheduler finds no more, or a limit is reached.
     fn run_scheduler(&mut self, nth: usize) {
         let (kind, schedule) = scheduler::ALL[nth];
-        let mut search = std::mem::take(self.leader.get_mut().scheduler_scan(nth));
-        search.begin_round();
+        let mut scan = std::mem::take(self.leader.get_mut().scheduler_scan(nth));
+        scan.begin_round();
         for _ in 0..OPERATORS_PER_TURN.get() {
             let cluster = self.scheduling_view().filter(|cluster| cluster.limit_reached(kind).is_none());
-            let found = cluster.and_then(|cluster| schedule(&cluster, &mut search));
+            let found = cluster.and_then(|cluster| schedule(&cluster, &mut scan));
             if found.is_none_or(|(shard, draft)| self.start_operator(shard, draft).is_err()) {
                 break;
             }
         }
-        *self.leader.get_mut().scheduler_scan(nth) = search;
+        *self.leader.get_mut().scheduler_scan(nth) = scan;
     }
 
     /// Whether the shard's leader has had no response from `replica` for at least `max-peer-down-time`.
     fn is_replica_down(&self, shard: ShardId, replica: ReplicaId) -> bool {
         planted!(WaitForSilentReplica, return false);
         let silent = self.leader.view().shards.get(&shard).and_then(|heartbeat| heartbeat.silence(replica));
-        let away_max = self.meta().map(|meta| meta.settings().max_peer_down_time);
-        silent.zip(away_max).is_some_and(|(silent, away_max)| silent >= away_max)
+        let down_time_max = self.meta().map(|meta| meta.settings().max_peer_down_time);
+        silent.zip(down_time_max).is_some_and(|(silent, down_time_max)| silent >= down_time_max)
     }
 
     /// Proposes to mark stores Down when their heartbeats time out, and Up when their heartbeats resume.
@@ -324,7 +324,7 @@ impl Prophet {
         let successors = self.successor_stores();
         successors.iter().for_each(|(old, new)| self.retire_replaced_store(*old, *new));
         let Some(meta) = self.meta() else { return };
-        let judged = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
+        let transitions = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
             let silence = self.leader.view().time_since_heartbeat(store.id, self.now);
             let is_down = silence > self.store_down_time(meta, store);
             planted!(DownFromSaved if !self.leader.view().stores.contains_key(&store.id), let is_down = true);
@@ -336,7 +336,7 @@ impl Prophet {
                 _ => None,
             }
         });
-        for (store, state, silence) in judged.collect::<Vec<_>>() {
+        for (store, state, silence) in transitions.collect::<Vec<_>>() {
             probe!(Prophet, state == StoreState::Up, "a store that was down is back");
             if self.propose(PendingRequest::Internal, &Command::SetStoreState { store, state }) {
                 if state == StoreState::Down {
@@ -345,12 +345,12 @@ impl Prophet {
                     let led_for = self.now.since(self.leader.view().leader_since);
                     self.next_ready.trace_events.push(TraceEvent::StoreDownProposed { store, led_for });
                 }
-                let why = if state == StoreState::Up {
+                let reason = if state == StoreState::Up {
                     "it answers again".into()
                 } else {
                     format!("silent for {silence:.1?}")
                 };
-                self.record_decision(format!("{} is {}: {why}", self.store_name(store), state.name()));
+                self.record_decision(format!("{} is {}: {reason}", self.store_name(store), state.name()));
             }
         }
     }

@@ -32,11 +32,11 @@ impl Cluster<'_> {
     pub(super) fn liveness(&self, heartbeat: &ShardHeartbeat, peer: &Peer) -> Liveness {
         let is_in_use = matches!(self.store_state(peer.store), StoreState::Up | StoreState::Draining);
         let is_quarantined = self.view.is_quarantined(heartbeat.route.shard.id, peer);
-        let is_heard = self.is_alive(peer.store);
-        planted!(CountUnheardVoter, let is_heard = true);
+        let is_alive = self.is_alive(peer.store);
+        planted!(CountUnheardVoter, let is_alive = true);
         if !is_in_use || is_quarantined || heartbeat.silence(peer.replica).is_some() {
             Liveness::Dead
-        } else if !is_heard {
+        } else if !is_alive {
             Liveness::StoreUnresponsive
         } else if !heartbeat.caught_up.contains(&peer.replica) {
             Liveness::Lagging
@@ -88,9 +88,9 @@ impl Prophet {
     pub(super) fn check_store_removal(&self, store: StoreId) -> Result<(), String> {
         let meta = self.meta().ok_or("Prophet has no data yet")?;
         let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
-        let held = known.max(self.leader.view().load(store).replicas);
-        if held > 0 {
-            return Err(format!("{store} holds {held} replicas; drain it first"));
+        let replicas = known.max(self.leader.view().load(store).replicas);
+        if replicas > 0 {
+            return Err(format!("{store} holds {replicas} replicas; drain it first"));
         }
         planted!(RemoveNeededStore, return Ok(()));
         // A gap in the key space means that the new shard of a split has not reported yet. That shard may have a

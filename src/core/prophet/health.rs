@@ -29,10 +29,10 @@ impl Prophet {
     /// operator slot, a snapshot or a store's first heartbeat, since those are repaired automatically.
     fn first_unrepairable_shard(&self) -> Option<(ShardId, String)> {
         let cluster = self.scheduling_view()?;
-        let takes_replicas = |store: &&StoreInfo| {
+        let is_usable = |store: &&StoreInfo| {
             store.state == StoreState::Up && self.store_responsiveness(store.id) == Responsiveness::Responsive
         };
-        let takers: Vec<StoreId> = cluster.stores.values().filter(takes_replicas).map(|store| store.id).collect();
+        let candidates: Vec<StoreId> = cluster.stores.values().filter(is_usable).map(|store| store.id).collect();
         self.leader.view().blocked.keys().filter_map(|shard| self.leader.view().shards.get(shard)).find_map(
             |heartbeat| {
                 let shard = &heartbeat.route.shard;
@@ -40,14 +40,14 @@ impl Prophet {
                 // A shard with a surplus voter needs no target store: the surplus voter is removed once the others have
                 // caught up.
                 let has_surplus = shard.voters().count() > cluster.settings.max_replicas;
-                let takes_it =
+                let can_host =
                     |store: &StoreId| shard.peer_on(*store).is_none() && cluster.has_space_for(shard, *store);
-                let has_place = has_learner || has_surplus || takers.iter().any(takes_it);
-                if has_place && cluster.settings.repair_limit > 0 {
+                let can_be_repaired = has_learner || has_surplus || candidates.iter().any(can_host);
+                if can_be_repaired && cluster.settings.repair_limit > 0 {
                     return None;
                 }
-                let CheckResult::Blocked(why) = replicas::check(&cluster, heartbeat) else { return None };
-                Some((shard.id, why))
+                let CheckResult::Blocked(reason) = replicas::check(&cluster, heartbeat) else { return None };
+                Some((shard.id, reason))
             },
         )
     }

@@ -54,13 +54,13 @@ impl LeaderSlot {
 pub(super) struct LeaderState {
     view: ClusterView,
     /// Shards whose operator's current step has not been sent to the shard's leader in a heartbeat response yet.
-    unsent_shards: BTreeSet<ShardId>,
+    shards_with_unsent_step: BTreeSet<ShardId>,
     /// Ids that this leader has reserved from the replicated counter and not allocated yet.
     reserved_ids: Range<u64>,
     /// Whether a proposal to reserve more ids is in flight.
     is_reserving_ids: bool,
     /// When the latest store heartbeats are next persisted in the metadata.
-    next_save: Instant,
+    next_heartbeat_save: Instant,
     /// The current round of the search for shards that have lost their quorum. Set while stores are lost or a restore
     /// is recovering shards.
     recovery_round: Option<RecoveryRound>,
@@ -73,14 +73,14 @@ pub(super) struct LeaderState {
 }
 
 impl LeaderState {
-    /// Creates the state for a new term. Store heartbeats are first persisted at `next_save`.
-    pub fn new(now: Instant, next_save: Instant) -> LeaderState {
+    /// Creates the state for a new term. Store heartbeats are first persisted at `next_heartbeat_save`.
+    pub fn new(now: Instant, next_heartbeat_save: Instant) -> LeaderState {
         LeaderState {
             view: ClusterView::new(now),
-            unsent_shards: BTreeSet::new(),
+            shards_with_unsent_step: BTreeSet::new(),
             reserved_ids: 0..0,
             is_reserving_ids: false,
-            next_save,
+            next_heartbeat_save,
             recovery_round: None,
             has_restored_shards: false,
             patrol_cursor: None,
@@ -125,23 +125,23 @@ impl LeaderState {
 
     /// Returns whether the store heartbeats are due to be persisted, and if so schedules the next save after
     /// `interval`.
-    pub fn take_due_save(&mut self, now: Instant, interval: Duration) -> bool {
-        let is_due = now >= self.next_save;
+    pub fn take_due_heartbeat_save(&mut self, now: Instant, interval: Duration) -> bool {
+        let is_due = now >= self.next_heartbeat_save;
         if is_due {
-            self.next_save = now + interval;
+            self.next_heartbeat_save = now + interval;
         }
         is_due
     }
 
-    pub fn unsent_shards(&self) -> impl Iterator<Item = ShardId> {
-        self.unsent_shards.iter().copied()
+    pub fn shards_with_unsent_step(&self) -> impl Iterator<Item = ShardId> {
+        self.shards_with_unsent_step.iter().copied()
     }
 
-    pub fn set_unsent(&mut self, shard: ShardId, is_unsent: bool) {
+    pub fn set_has_unsent_step(&mut self, shard: ShardId, is_unsent: bool) {
         if is_unsent {
-            self.unsent_shards.insert(shard);
+            self.shards_with_unsent_step.insert(shard);
         } else {
-            self.unsent_shards.remove(&shard);
+            self.shards_with_unsent_step.remove(&shard);
         }
     }
 
@@ -150,8 +150,8 @@ impl LeaderState {
     }
 
     /// Replaces the current round of the search for shards without a quorum, and returns the previous one.
-    pub fn replace_recovery_round(&mut self, search: Option<RecoveryRound>) -> Option<RecoveryRound> {
-        std::mem::replace(&mut self.recovery_round, search)
+    pub fn replace_recovery_round(&mut self, round: Option<RecoveryRound>) -> Option<RecoveryRound> {
+        std::mem::replace(&mut self.recovery_round, round)
     }
 
     pub fn is_patrolling(&self) -> bool {
@@ -163,9 +163,9 @@ impl LeaderState {
     pub fn next_patrol_batch(&mut self, count: usize) -> Vec<ShardId> {
         let from = self.patrol_cursor.unwrap_or(ShardId(0));
         let mut shards = self.view.shards.range(from..).map(|(shard, _)| *shard);
-        let part = shards.by_ref().take(count).collect();
+        let batch = shards.by_ref().take(count).collect();
         self.patrol_cursor = shards.next();
-        part
+        batch
     }
 
     /// Returns how far the `nth` scheduler in [`scheduler::ALL`] has got in its scan of the stores.

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Number of consecutive heartbeat intervals that a shard must exceed `split-load` before it is split.
-const HOT_ROUNDS: u32 = 5;
+const HOT_ROUNDS_BEFORE_SPLIT: u32 = 5;
 /// Fraction of `split-load` at which a shard counts as busy. A busy shard is not merged, and its leader is placed by
 /// load.
 const BUSY_FRACTION: f64 = 0.25;
@@ -33,9 +33,9 @@ const TARGET_LOAD_RATIO_MAX: f64 = 0.8;
 /// Returns the key that divides the requests most evenly, or `None` if one side would get less than
 /// `SPLIT_FRACTION_MIN` of `rate`.
 fn median_split_key(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
-    let smaller_halves = keys.iter().scan(0.0, |before: &mut f64, (key, own)| {
+    let smaller_halves = keys.iter().scan(0.0, |before: &mut f64, (key, key_rate)| {
         let smaller = before.min(rate - *before);
-        *before += own;
+        *before += key_rate;
         Some((smaller, key))
     });
     let (smaller, key) = smaller_halves.max_by(|a, b| a.0.total_cmp(&b.0))?;
@@ -86,7 +86,7 @@ impl Prophet {
         let traffic = &mut view.traffic;
         traffic.next_round = now + interval;
         traffic.reports.retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.window * 2);
-        traffic.last_busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS);
+        traffic.last_busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS_BEFORE_SPLIT);
         let rates = traffic.key_rates();
         let mut was_hot = std::mem::take(&mut traffic.split_candidates);
         let total: f64 = rates.values().flat_map(BTreeMap::values).sum();
@@ -101,11 +101,11 @@ impl Prophet {
             if rate < split_load {
                 continue;
             }
-            let hottest = keys.iter().find(|(key, own)| 2.0 * **own > rate && !key.is_empty());
-            traffic.hot_keys.extend(hottest.map(|(key, own)| HotKey {
+            let hottest = keys.iter().find(|(key, key_rate)| 2.0 * **key_rate > rate && !key.is_empty());
+            traffic.hot_keys.extend(hottest.map(|(key, key_rate)| HotKey {
                 key: key.clone(),
                 shard,
-                per_second: *own as u64,
+                per_second: *key_rate as u64,
             }));
             let version = heartbeat.route.shard.epoch.version;
             let choose = || {
@@ -114,11 +114,11 @@ impl Prophet {
             let earlier = was_hot.remove(&shard).filter(|candidate| candidate.version == version);
             let Some(mut candidate) = earlier.or_else(choose) else { continue };
             candidate.hot_rounds += 1;
-            if candidate.hot_rounds >= HOT_ROUNDS
+            if candidate.hot_rounds >= HOT_ROUNDS_BEFORE_SPLIT
                 && rate * stores > total * HOT_SHARD_FACTOR
-                && let Some(part) = traffic.smaller_side_fraction(shard, &candidate)
+                && let Some(fraction) = traffic.smaller_side_fraction(shard, &candidate)
             {
-                if part < SPLIT_FRACTION_MIN {
+                if fraction < SPLIT_FRACTION_MIN {
                     // The load has shifted, so drop the candidate. The next round chooses a new split key.
                     continue;
                 }
@@ -149,9 +149,9 @@ impl Prophet {
         }
         busy.retain(|(heartbeat, ..)| scheduler::balance_blocker(&cluster, heartbeat).is_none());
         let moves = busy.iter().flat_map(|(heartbeat, source, rate)| {
-            let fit = heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up.contains(&peer.replica));
-            let fit = fit.filter(|peer| cluster.leader_move_blocker(*source, peer.store).is_none());
-            fit.filter_map(|peer| {
+            let eligible = heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up.contains(&peer.replica));
+            let eligible = eligible.filter(|peer| cluster.leader_move_blocker(*source, peer.store).is_none());
+            eligible.filter_map(|peer| {
                 Some((led[source], led.get(&peer.store)? + *rate, heartbeat.route.shard.id, *source, peer))
             })
         });
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_split_needs_requests_on_both_sides() {
+    fn load_split_key_needs_requests_on_both_sides() {
         let split = |rates: &[f64]| {
             let keys = (b'a'..).zip(rates).map(|(key, rate)| (Bytes::from(vec![key]), *rate)).collect();
             median_split_key(&keys, rates.iter().sum())

@@ -27,7 +27,7 @@ impl Prophet {
             Some(reply) => reply,
             None => match self.propose_member(ticket, request.member) {
                 Ok(()) => return,
-                Err(why) => JoinReply::RetryLater(why),
+                Err(reason) => JoinReply::RetryLater(reason),
             },
         };
         self.next_ready.send_before_commit.push(Send::JoinReply { ticket, reply });
@@ -41,8 +41,8 @@ impl Prophet {
         if self.is_migrating() {
             return Some(JoinReply::RetryLater("Prophet is migrating the metadata of an older release".into()));
         }
-        if let Some(why) = build_too_old_error(*build, meta.version()) {
-            return Some(JoinReply::Refused(why));
+        if let Some(reason) = build_too_old_error(*build, meta.version()) {
+            return Some(JoinReply::Refused(reason));
         }
         if let Some(known) = meta.member_of(member.node) {
             return Some(if self.group.is_new_learner(known.id) {
@@ -65,7 +65,7 @@ impl Prophet {
             JoinDecision::RetryLater => {
                 return Some(JoinReply::RetryLater("the cluster may be getting its first user".into()));
             }
-            JoinDecision::Refused(why) => return Some(JoinReply::Refused(why)),
+            JoinDecision::Refused(reason) => return Some(JoinReply::Refused(reason)),
         }
         let members = meta.members();
         if let Some(known) = members.iter().find(|known| known.name == member.name) {
@@ -88,12 +88,12 @@ impl Prophet {
             return Err("Prophet is allocating ids".into());
         }
         let member = MemberInfo { id: ReplicaId(self.leader.get().reserved_ids().start), voter: false, ..member };
-        self.next_token += 1;
+        self.last_proposal_token += 1;
         self.group
-            .propose(self.next_token, &Command::PutMember(member.clone()))
-            .map_err(|refused| refused.to_string())?;
+            .propose(self.last_proposal_token, &Command::PutMember(member.clone()))
+            .map_err(|error| error.to_string())?;
         self.leader.get_mut().allocate_ids(1);
-        self.pending.insert(self.next_token, PendingRequest::Join(ticket, member));
+        self.pending.insert(self.last_proposal_token, PendingRequest::Join(ticket, member));
         Ok(())
     }
 

@@ -38,30 +38,30 @@ impl Prophet {
     /// Returns the known shards that the descriptor `shard` proves to have been merged away.
     pub(super) fn absorbed_by(&self, shard: &Shard) -> Vec<MergedShard> {
         let Some(meta) = self.meta() else { return Vec::new() };
-        let ended = |other: &Shard| has_absorbed(shard, other).then(|| (other.id, other.range.start.clone()));
+        let merged = |other: &Shard| has_absorbed(shard, other).then(|| (other.id, other.range.start.clone()));
         let within = meta.shards_starting_in(&shard.range);
         planted!(
             DropOverlapped,
-            return within.chain(meta.shard_before(&shard.range.start)).filter_map(ended).collect()
+            return within.chain(meta.shard_before(&shard.range.start)).filter_map(merged).collect()
         );
-        within.filter_map(ended).collect()
+        within.filter_map(merged).collect()
     }
 
     /// Whether a reported shard was merged away. If the metadata does not record that yet, also appends the shard to
     /// `merged`.
-    pub(super) fn detect_merged(&mut self, shard: &Shard, ended: &mut Vec<MergedShard>) -> bool {
+    pub(super) fn detect_merged(&mut self, shard: &Shard, merged: &mut Vec<MergedShard>) -> bool {
         let Some(meta) = self.meta() else { return false };
         if meta.dropped_start_key(shard.id).is_some() {
             let now = self.now;
-            let kept = self.warmup_timeout() * 10;
-            self.leader.view_mut().merges.dropped_with_leader.retain(|_, (_, heard)| now.since(*heard) < kept);
-            self.leader.view_mut().merges.dropped_with_leader.insert(shard.id, (shard.range.clone(), now));
+            let retention = self.warmup_timeout() * 10;
+            self.leader.view_mut().merges.merged_but_reporting.retain(|_, (_, heard_at)| now.since(*heard_at) < retention);
+            self.leader.view_mut().merges.merged_but_reporting.insert(shard.id, (shard.range.clone(), now));
             return true;
         }
         let is_new = !meta.shards().contains_key(&shard.id);
-        let has_ended = is_new && self.is_absorbed(shard);
-        ended.extend(has_ended.then(|| (shard.id, shard.range.start.clone())));
-        has_ended
+        let is_merged = is_new && self.is_absorbed(shard);
+        merged.extend(is_merged.then(|| (shard.id, shard.range.start.clone())));
+        is_merged
     }
 
     /// Whether a known descriptor proves that `shard` was merged away. A descriptor created by a recovery does not
@@ -76,44 +76,44 @@ impl Prophet {
     /// leader reported the merge, or may belong to a shard that was itself merged away.
     pub(super) fn detect_leaderless_merges(&mut self, replicas: &[LeaderlessReplica]) {
         let Some(meta) = self.meta() else { return };
-        let mut grown = Vec::new();
-        let mut ended = Vec::new();
+        let mut absorbers = Vec::new();
+        let mut merged = Vec::new();
         for LeaderlessReplica { shard, .. } in
             replicas.iter().filter(|replica| meta.dropped_start_key(replica.shard.id).is_none())
         {
-            let covered = self.absorbed_by(shard);
+            let absorbed = self.absorbed_by(shard);
             if !meta.shards().contains_key(&shard.id) && self.is_absorbed(shard) {
-                ended.push((shard.id, shard.range.start.clone()));
-            } else if !covered.is_empty() && self.is_allocated(shard.id.0) {
-                grown.push(shard.clone());
-                ended.extend(covered);
+                merged.push((shard.id, shard.range.start.clone()));
+            } else if !absorbed.is_empty() && self.is_allocated(shard.id.0) {
+                absorbers.push(shard.clone());
+                merged.extend(absorbed);
             }
         }
-        if !grown.is_empty() {
-            self.propose(PendingRequest::Internal, &Command::PutShards(grown));
+        if !absorbers.is_empty() {
+            self.propose(PendingRequest::Internal, &Command::PutShards(absorbers));
         }
-        self.drop_shards(ended);
+        self.drop_shards(merged);
     }
 
-    pub(super) fn drop_shards(&mut self, ended: Vec<MergedShard>) {
-        if !ended.is_empty() {
-            self.leader.view_mut().merges.dropping.extend(ended.iter().map(|(shard, _)| (*shard, self.now)));
-            self.propose(PendingRequest::Internal, &Command::DropShards(ended));
+    pub(super) fn drop_shards(&mut self, merged: Vec<MergedShard>) {
+        if !merged.is_empty() {
+            self.leader.view_mut().merges.dropping.extend(merged.iter().map(|(shard, _)| (*shard, self.now)));
+            self.propose(PendingRequest::Internal, &Command::DropShards(merged));
         }
     }
 
     /// Removes the shards that the metadata has dropped as merged from the leader's in-memory view. Called after
     /// entries are applied, and covers drops that a previous leader proposed too.
-    pub(super) fn forget_dropped(&mut self) {
+    pub(super) fn forget_merged_shards(&mut self) {
         let Some(meta) = self.group.machine() else { return };
         let is_outdated = self.leader.view().shards.len() > meta.shards().len();
-        let heard = is_outdated.then(|| self.leader.view().shards.keys()).into_iter().flatten();
-        let candidates = self.leader.view().merges.dropping.keys().chain(heard).copied();
+        let reported = is_outdated.then(|| self.leader.view().shards.keys()).into_iter().flatten();
+        let candidates = self.leader.view().merges.dropping.keys().chain(reported).copied();
         for shard in candidates.filter(|shard| meta.dropped_start_key(*shard).is_some()).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet drops a shard that was merged");
             self.leader.view_mut().forget_shard(shard, self.now);
             self.leader.view_mut().merges.dropping.remove(&shard);
-            self.leader.view_mut().merges.ordered.retain(|_, (right, _)| *right != shard);
+            self.leader.view_mut().merges.requested.retain(|_, (right, _)| *right != shard);
         }
     }
 
@@ -128,9 +128,9 @@ impl Prophet {
         let left = left.ok_or_else(|| format!("the shard before {} has not reported yet", right.id))?;
         let [left, right] = [left, right].map(|known| {
             let heartbeat =
-                self.leader.view().shards.get(&known.id).filter(|heard| heard.route.shard.epoch == known.epoch);
+                self.leader.view().shards.get(&known.id).filter(|heartbeat| heartbeat.route.shard.epoch == known.epoch);
             let heartbeat = heartbeat.ok_or_else(|| format!("{} has not reported yet", known.id))?;
-            merge_blocker(&cluster, heartbeat).map_or(Ok(heartbeat), |why| Err(format!("{}: {why}", known.id)))
+            merge_blocker(&cluster, heartbeat).map_or(Ok(heartbeat), |reason| Err(format!("{}: {reason}", known.id)))
         });
         Ok((left?, right?))
     }
@@ -152,7 +152,7 @@ impl Prophet {
                 left.size + right.size
             )),
             Ok(_) => ProphetReply::Accepted,
-            Err(why) => ProphetReply::RetryLater(why),
+            Err(reason) => ProphetReply::RetryLater(reason),
         }
     }
 
@@ -161,17 +161,17 @@ impl Prophet {
     pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<BoundaryOrder> {
         let now = self.now;
         let interval = self.shard_heartbeat_interval();
-        let patience = interval * MERGE_TIMEOUT_HEARTBEATS;
-        self.leader.view_mut().merges.ordered.retain(|_, (_, since)| now.since(*since) < patience);
-        self.leader.view_mut().merges.dropping.retain(|_, since| now.since(*since) < patience * 10);
+        let timeout = interval * MERGE_TIMEOUT_HEARTBEATS;
+        self.leader.view_mut().merges.requested.retain(|_, (_, since)| now.since(*since) < timeout);
+        self.leader.view_mut().merges.dropping.retain(|_, since| now.since(*since) < timeout * 10);
         // A new Prophet leader merges nothing at first, because it does not know yet which shards are busy.
-        if !self.has_enough_heartbeats() || now.since(self.leader.view().leader_since) < patience {
+        if !self.has_enough_heartbeats() || now.since(self.leader.view().leader_since) < timeout {
             return Vec::new();
         }
         let mut orders = Vec::new();
         for &(shard, version) in idle {
-            let Some(left) = self.merge_target(store, shard, version, patience) else { continue };
-            self.leader.view_mut().merges.ordered.extend([(left, (shard, now)), (shard, (shard, now))]);
+            let Some(left) = self.merge_target(store, shard, version, timeout) else { continue };
+            self.leader.view_mut().merges.requested.extend([(left, (shard, now)), (shard, (shard, now))]);
             orders.push(BoundaryOrder { shard, version, split_key: None });
             self.log_decision(DecisionKind::Other, format!("{shard} is merged into {left}"));
         }
@@ -186,9 +186,9 @@ impl Prophet {
     }
 
     /// Returns the left neighbour into which the idle `shard` should be merged now, if any.
-    fn merge_target(&self, store: StoreId, shard: ShardId, version: u64, patience: Duration) -> Option<ShardId> {
+    fn merge_target(&self, store: StoreId, shard: ShardId, version: u64, timeout: Duration) -> Option<ShardId> {
         let meta = self.meta()?;
-        let ordered = &self.leader.view().merges.ordered;
+        let ordered = &self.leader.view().merges.requested;
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
         // Never merge away a boundary from `initial_split_keys`. Prophet must check that itself, because shards created
@@ -200,9 +200,9 @@ impl Prophet {
         }
         let (left, right) = self.merge_pair(known).ok()?;
         let is_free = |shard: ShardId| {
-            let calm = self.leader.view().traffic.time_since_busy(shard, self.now);
-            planted!(MergeBusy, let calm = Duration::MAX);
-            !ordered.contains_key(&shard) && calm >= settings.merge_after.max(patience)
+            let idle_time = self.leader.view().traffic.time_since_busy(shard, self.now);
+            planted!(MergeBusy, let idle_time = Duration::MAX);
+            !ordered.contains_key(&shard) && idle_time >= settings.merge_after.max(timeout)
         };
         let fits = right.size == 0 || left.size + right.size <= settings.shard_capacity / 2;
         let is_led = right.route.leader.is_some_and(|leader| leader.store == store);
@@ -222,7 +222,7 @@ fn merge_blocker(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String
             None if !cluster.is_alive(peer.store) => Some(format!("{} is silent", peer.store)),
             None if !cluster.accepts_writes(peer.store) => Some(format!("the disk of {} is full", peer.store)),
             None if !follows => Some(format!("the replica on {} has not caught up", peer.store)),
-            trouble => trouble,
+            reason => reason,
         }
     })
 }

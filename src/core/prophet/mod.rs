@@ -110,13 +110,13 @@ pub struct Prophet {
     /// The requests that wait for a proposal or a leadership check, by the token that raft reports the outcome with.
     pending: BTreeMap<u64, PendingRequest>,
     /// The counter that gives each raft proposal or leadership check its token, the key in `pending`.
-    next_token: u64,
+    last_proposal_token: u64,
     now: Instant,
     ticks: u64,
     next_schedule: Instant,
     next_patrol: Instant,
     /// Set while this member is rebuilding the group with itself as the only member, after a quorum loss or a restore.
-    survivor: Option<survivor::SurvivorState>,
+    survivor: Option<survivor::SoleMemberRecovery>,
     heartbeat_senders: survivor::HeartbeatSenders,
     exit_reason: Option<MemberExit>,
     /// The messages and trace events collected for the next [`Self::ready`].
@@ -182,7 +182,7 @@ impl Prophet {
             address_cache: addresses::MemberAddressCache::default(),
             leader: LeaderSlot::default(),
             pending: BTreeMap::new(),
-            next_token: 1,
+            last_proposal_token: 1,
             now,
             ticks: 0,
             next_schedule: Instant::default(),
@@ -253,7 +253,7 @@ impl Prophet {
                 self.save_addresses();
                 self.update_store_states();
                 self.raise_version();
-                self.share_settings();
+                self.replicate_migrated_settings();
                 self.recover_shards();
                 self.update_slow_stores();
                 self.schedule_by_load();
@@ -278,7 +278,7 @@ impl Prophet {
             self.leader.end();
             return;
         }
-        self.leader.begin(LeaderState::new(self.now, self.now + self.save_interval()));
+        self.leader.begin(LeaderState::new(self.now, self.now + self.heartbeat_save_interval()));
         planted!(GiveIdTwice, {
             let next = self.meta().map(MetaMachine::next_id);
             self.leader
@@ -289,49 +289,49 @@ impl Prophet {
     }
 
     fn refill_ids(&mut self) {
-        let is_short = self.leader.is_leader() && self.leader.get().needs_ids(ID_BATCH_SIZE.get() / 2);
+        let needs_ids = self.leader.is_leader() && self.leader.get().needs_ids(ID_BATCH_SIZE.get() / 2);
         if self.group.is_leader()
-            && is_short
+            && needs_ids
             && self.propose(PendingRequest::ReserveIds, &Command::ReserveIds { count: ID_BATCH_SIZE.get() })
         {
             self.leader.get_mut().begin_id_reservation();
         }
     }
 
-    fn save_interval(&self) -> Duration {
+    fn heartbeat_save_interval(&self) -> Duration {
         self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE
     }
 
     /// Periodically persists the latest store heartbeats in the replicated metadata.
     fn save_heartbeats(&mut self) {
-        let interval = self.save_interval();
-        if !self.leader.get_mut().take_due_save(self.now, interval) {
+        let interval = self.heartbeat_save_interval();
+        if !self.leader.get_mut().take_due_heartbeat_save(self.now, interval) {
             return;
         }
-        let heard = self.leader.view_mut().take_unsaved_heartbeats();
-        if !heard.is_empty() {
-            self.propose(PendingRequest::Internal, &Command::PutStores(heard));
+        let heartbeats = self.leader.view_mut().take_unsaved_heartbeats();
+        if !heartbeats.is_empty() {
+            self.propose(PendingRequest::Internal, &Command::PutStores(heartbeats));
         }
     }
 
-    fn propose(&mut self, waiting: PendingRequest, command: &Command) -> bool {
-        self.next_token += 1;
-        let taken = self.group.propose(self.next_token, command).is_ok();
-        if taken {
-            self.pending.insert(self.next_token, waiting);
+    fn propose(&mut self, request: PendingRequest, command: &Command) -> bool {
+        self.last_proposal_token += 1;
+        let is_accepted = self.group.propose(self.last_proposal_token, command).is_ok();
+        if is_accepted {
+            self.pending.insert(self.last_proposal_token, request);
         }
-        taken
+        is_accepted
     }
 
     /// Starts a read-index round to confirm that this member is still the leader. Returns false if the round cannot
     /// start.
-    fn confirm_leadership(&mut self, waiting: PendingRequest) -> bool {
-        self.next_token += 1;
-        let taken = self.group.read(self.next_token, false).is_ok();
-        if taken {
-            self.pending.insert(self.next_token, waiting);
+    fn confirm_leadership(&mut self, request: PendingRequest) -> bool {
+        self.last_proposal_token += 1;
+        let is_accepted = self.group.read(self.last_proposal_token, false).is_ok();
+        if is_accepted {
+            self.pending.insert(self.last_proposal_token, request);
         }
-        taken
+        is_accepted
     }
 
     fn meta(&self) -> Option<&MetaMachine> {
@@ -373,7 +373,7 @@ impl Prophet {
         out.send_after_commit.extend(ready.reads.into_iter().filter_map(|token| self.on_read_confirmed(token)));
         out.send_after_commit.extend(ready.refused_reads.into_iter().filter_map(|token| self.on_read_refused(token)));
         if self.leader.is_leader() {
-            self.forget_dropped();
+            self.forget_merged_shards();
         }
         out.trace_events.extend(ready.trace_events);
         out.trace_events.append(&mut self.next_ready.trace_events);
@@ -404,8 +404,8 @@ impl Prophet {
     }
 
     fn on_proposal_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
-        let waiting = self.pending.remove(&token)?;
-        match waiting {
+        let request = self.pending.remove(&token)?;
+        match request {
             PendingRequest::Internal
             | PendingRequest::UserChange(None)
             | PendingRequest::UnknownStore(..)
@@ -417,9 +417,9 @@ impl Prophet {
                         self.next_ready.trace_events.push(TraceEvent::PolicyDecided { stamp });
                         ProphetReply::Accepted
                     }
-                    Outcome::Applied(Reply::Refused(why)) => ProphetReply::Refused(why),
+                    Outcome::Applied(Reply::Refused(reason)) => ProphetReply::Refused(reason),
                     Outcome::Applied(_) => ProphetReply::Refused("the store's state has changed meanwhile".into()),
-                    Outcome::Refused(why) => ProphetReply::RetryLater(why.to_string()),
+                    Outcome::Refused(reason) => ProphetReply::RetryLater(reason.to_string()),
                     Outcome::Unknown => ProphetReply::Unknown("Prophet's leadership changed meanwhile".into()),
                 };
                 Some(Send::Reply { ticket, reply })
@@ -460,7 +460,7 @@ impl Prophet {
             PendingRequest::UnknownStore(ticket, node, heartbeat, orphaned_ranges) => {
                 (ticket, self.handle_unknown_store(node, heartbeat, orphaned_ranges))
             }
-            PendingRequest::PolicyRead(ticket, question) => (ticket, self.policy_reply(question)),
+            PendingRequest::PolicyRead(ticket, query) => (ticket, self.policy_reply(query)),
             _ => return None,
         };
         Some(Send::Reply { ticket, reply })
@@ -480,7 +480,7 @@ impl Prophet {
             (Outcome::Applied(Reply::Store(store)), Some(meta)) if !self.is_migrating() => {
                 ProphetReply::Registered { cluster: meta.cluster(), store, version: meta.version() }
             }
-            (Outcome::Applied(Reply::Refused(why)), _) => ProphetReply::Refused(why),
+            (Outcome::Applied(Reply::Refused(reason)), _) => ProphetReply::Refused(reason),
             _ => ProphetReply::NotLeader(self.leader_rpc_address()),
         }
     }

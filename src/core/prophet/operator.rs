@@ -210,23 +210,23 @@ impl Operators {
 
     /// Returns the shards for which an operator has yet to add a replica on `store`.
     pub fn incoming_shards(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
-        let comes = move |step: &ShardStep| matches!(step, ShardStep::Put(peer) if peer.store == store && peer.role == PeerRole::Learner);
-        self.with_remaining_step(store, comes)
+        let adds_learner = move |step: &ShardStep| matches!(step, ShardStep::Put(peer) if peer.store == store && peer.role == PeerRole::Learner);
+        self.shards_with_remaining_step(store, adds_learner)
     }
 
     /// Returns the shards for which an operator has yet to remove the replica on `store`.
     pub fn outgoing_shards(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
-        self.with_remaining_step(store, move |step| matches!(step, ShardStep::Remove(peer) if peer.store == store))
+        self.shards_with_remaining_step(store, move |step| matches!(step, ShardStep::Remove(peer) if peer.store == store))
     }
 
-    fn with_remaining_step(
+    fn shards_with_remaining_step(
         &self,
         store: StoreId,
-        is_meant: impl Fn(&ShardStep) -> bool,
+        matches_step: impl Fn(&ShardStep) -> bool,
     ) -> impl Iterator<Item = ShardId> {
         let operators = self
             .involving(store)
-            .filter(move |(_, operator)| operator.steps[operator.steps_done..].iter().any(&is_meant));
+            .filter(move |(_, operator)| operator.steps[operator.steps_done..].iter().any(&matches_step));
         operators.map(|(shard, _)| shard)
     }
 
@@ -253,19 +253,19 @@ impl Operators {
     }
 
     /// Cancels the operator of `shard`, for the given `reason`.
-    pub fn cancel(&mut self, shard: ShardId, why: &str, now: Instant) {
-        self.end(shard, OperatorOutcome::Cancelled, Some(why), now);
+    pub fn cancel(&mut self, shard: ShardId, reason: &str, now: Instant) {
+        self.end(shard, OperatorOutcome::Cancelled, Some(reason), now);
     }
 
-    fn end(&mut self, shard: ShardId, end: OperatorOutcome, why: Option<&str>, now: Instant) {
+    fn end(&mut self, shard: ShardId, outcome: OperatorOutcome, reason: Option<&str>, now: Instant) {
         let Some(operator) = self.running.remove(&shard) else { return };
         self.by_store.remove(shard, operator.stores());
         *self.counts.entry(operator.kind).or_default() -= 1;
-        let is_done = end == OperatorOutcome::Done;
+        let is_done = outcome == OperatorOutcome::Done;
         probe!(Membership, !is_done && operator.steps_done > 0, "an operator is cancelled between two of its steps");
         self.end_events.push(TraceEvent::OperatorEnded { kind: operator.kind.name(), is_done });
-        let outcome = why.map_or_else(|| end.text().into(), |why| format!("{}: {why}", end.text()));
-        self.recent.push_front((OperatorInfo { outcome, end: Some(end), ..operator.describe(shard, 0) }, now));
+        let outcome_text = reason.map_or_else(|| outcome.text().into(), |reason| format!("{}: {reason}", outcome.text()));
+        self.recent.push_front((OperatorInfo { outcome: outcome_text, end: Some(outcome), ..operator.describe(shard, 0) }, now));
         self.recent.truncate(RECENT_OPERATORS_MAX);
     }
 
@@ -275,19 +275,19 @@ impl Operators {
         &mut self,
         now: Instant,
         catch_up: Duration,
-        is_lost: impl Fn(ShardId, &Peer) -> Option<&'static str>,
+        failure_reason: impl Fn(ShardId, &Peer) -> Option<&'static str>,
     ) {
-        let judge = |shard: ShardId, operator: &Operator| match operator
+        let cancel_reason = |shard: ShardId, operator: &Operator| match operator
             .incoming_peer()
-            .and_then(|peer| is_lost(shard, peer))
+            .and_then(|peer| failure_reason(shard, peer))
         {
-            Some(why) => Some(why),
+            Some(reason) => Some(reason),
             None if now.since(operator.step_started_at) > operator.step_timeout(catch_up) => Some("not done in time"),
             None => None,
         };
-        let over = self.running.iter().filter_map(|(shard, operator)| Some((*shard, judge(*shard, operator)?)));
-        for (shard, why) in over.collect::<Vec<_>>() {
-            self.cancel(shard, why, now);
+        let expired = self.running.iter().filter_map(|(shard, operator)| Some((*shard, cancel_reason(*shard, operator)?)));
+        for (shard, reason) in expired.collect::<Vec<_>>() {
+            self.cancel(shard, reason, now);
         }
     }
 

@@ -30,7 +30,7 @@ impl Prophet {
         request: &ProphetRequest,
     ) -> Option<ProphetReply> {
         let meta = self.meta().expect("checked by request");
-        let question = match *request {
+        let query = match *request {
             ProphetRequest::Users { known } if known == Some(User::hash_all(meta.users())) => {
                 return Some(ProphetReply::Users(None));
             }
@@ -44,14 +44,14 @@ impl Prophet {
             !self.group.has_applied_own_term(),
             "a new leader of Prophet is asked for the users before it has applied its log"
         );
-        let taken = self.confirm_leadership(PendingRequest::PolicyRead(ticket, question));
-        (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
+        let is_accepted = self.confirm_leadership(PendingRequest::PolicyRead(ticket, query));
+        (!is_accepted).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
     }
 
     /// Builds the response to a read of users or settings, after a quorum has confirmed the leadership.
-    pub(super) fn policy_reply(&mut self, question: PolicyQuery) -> ProphetReply {
+    pub(super) fn policy_reply(&mut self, query: PolicyQuery) -> ProphetReply {
         let meta = self.meta().expect("a leader has data");
-        let reply = match question {
+        let reply = match query {
             PolicyQuery::Settings => return ProphetReply::Settings(Box::new(meta.settings().clone())),
             PolicyQuery::Users => ProphetReply::Users(Some(meta.users().to_vec())),
             // Send no policy to an unknown store. If that store was absent while Prophet recovered from a quorum loss,

@@ -34,11 +34,11 @@ impl Prophet {
             return Some(ProphetReply::Refused(format!("Prophet has no member {}", id.0)));
         };
         if !self.group.may_remove(id) {
-            let why =
+            let reason =
                 format!("without {}, too few members of Prophet are in touch: it would lose its quorum", member.name);
-            let is_acquainted =
+            let is_warmed_up =
                 self.now.since(self.leader.view().leader_since) > self.election_timeout() * LEADER_WARMUP_TIMEOUTS;
-            return Some(if is_acquainted { ProphetReply::Refused(why) } else { ProphetReply::RetryLater(why) });
+            return Some(if is_warmed_up { ProphetReply::Refused(reason) } else { ProphetReply::RetryLater(reason) });
         }
         if id == self.group.replica() {
             probe!(Membership, "Prophet's leader is to be removed and hands over first");
@@ -76,9 +76,9 @@ impl Prophet {
     /// Handles a notice from another member that `replica` was removed. A leader ignores the notice, because a member
     /// is never removed while it leads. A deposed leader that has not noticed yet will step down, contact the other
     /// members, and be notified again.
-    pub(super) fn handle_removal_notice(&mut self, replica: ReplicaId, how: MemberExit) {
+    pub(super) fn handle_removal_notice(&mut self, replica: ReplicaId, exit_reason: MemberExit) {
         if replica == self.group.replica() && !self.group.is_leader() {
-            self.exit_reason = Some(how);
+            self.exit_reason = Some(exit_reason);
         }
     }
 
@@ -120,7 +120,7 @@ impl Prophet {
                 ProphetReply::Accepted
             }
             Outcome::Applied(_) => ProphetReply::Refused(format!("{} is no member, or the only one", member.name)),
-            Outcome::Refused(why) => ProphetReply::RetryLater(why.to_string()),
+            Outcome::Refused(reason) => ProphetReply::RetryLater(reason.to_string()),
             Outcome::Unknown => ProphetReply::Unknown("Prophet's leadership changed meanwhile".into()),
         }
     }

@@ -50,11 +50,11 @@ impl Prophet {
 
     /// Returns the replicas in `queries` that a newer membership excludes and that are safe to destroy. Replicas of
     /// unknown shards are never reported as removed.
-    pub(super) fn removed_replicas(&self, node: NodeToken, asks: &[MembershipQuery]) -> Vec<Removal> {
+    pub(super) fn removed_replicas(&self, node: NodeToken, queries: &[MembershipQuery]) -> Vec<Removal> {
         let store = self.meta().and_then(|meta| meta.store_of(node)).map(|store| store.id);
-        let heard = store.and_then(|store| self.leader.view().stores.get(&store));
-        let judge = |ask: &MembershipQuery| {
-            let MembershipQuery { shard, replica, conf_ver } = *ask;
+        let report = store.and_then(|store| self.leader.view().stores.get(&store));
+        let removal_for = |query: &MembershipQuery| {
+            let MembershipQuery { shard, replica, conf_ver } = *query;
             let led = self.leader.view().shards.get(&shard).map(|heartbeat| &heartbeat.route.shard);
             if self.is_being_recovered(shard) {
                 // The recovery may need this replica's data.
@@ -65,8 +65,8 @@ impl Prophet {
             if let Some(start) = dropped {
                 probe!(Prophet, "a replica of a merged shard asks Prophet");
                 let replica = if replica.is_none() { self.last_allocated_id()? } else { replica };
-                let may_go = self.may_destroy(replica, heard, &KeyRange::of_key(start));
-                return may_go.then_some(Removal { shard, replica, epoch: Epoch::MERGED });
+                let is_safe = self.may_destroy(replica, report, &KeyRange::of_key(start));
+                return is_safe.then_some(Removal { shard, replica, epoch: Epoch::MERGED });
             }
             if replica.is_none() {
                 return self.unknown_replica_removal(store?, led?);
@@ -77,18 +77,18 @@ impl Prophet {
             let known = led.or_else(|| self.meta()?.shards().get(&shard))?;
             let is_removed = known.peer(replica).is_none()
                 && known.epoch.conf_ver > conf_ver
-                && self.may_destroy(replica, heard, &known.range);
+                && self.may_destroy(replica, report, &known.range);
             probe!(Prophet, is_removed, "a replica learns of its removal from Prophet");
             is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
         };
-        asks.iter().filter_map(judge).collect()
+        queries.iter().filter_map(removal_for).collect()
     }
 
     /// Whether a replica that is no longer a member may be destroyed. That depends on whether live shards serve its
     /// keys. Uses the replica's key range from the store's `report`, or else `known`, which that range is known to
     /// include.
-    fn may_destroy(&self, replica: ReplicaId, heard: Option<&ReportedStore>, known: &KeyRange) -> bool {
-        let reported = heard.and_then(|heard| heard.leaderless.iter().find(|own| own.replica == replica));
+    fn may_destroy(&self, replica: ReplicaId, report: Option<&ReportedStore>, known: &KeyRange) -> bool {
+        let reported = report.and_then(|report| report.leaderless.iter().find(|own| own.replica == replica));
         // When a store destroys a replica, it keeps the rows that no shard serves, but discards the unapplied log
         // entries. A restore must preserve the writes in those entries, so it keeps the replica until all of its keys
         // are served.

@@ -29,7 +29,7 @@ impl Prophet {
                 Some(ProphetReply::Refused("this request is no longer in use".into()))
             }
             ProphetRequest::CatchUpAndContinueAlone { lost, knowledge } => {
-                self.continue_alone(ticket, &lost, knowledge)
+                self.recover_as_sole_member(ticket, &lost, knowledge)
             }
             ProphetRequest::Knowledge => Some(self.knowledge_reply()),
             request if self.may_serve(&request) => self.serve_as_leader(ticket, node, request),
@@ -67,10 +67,10 @@ impl Prophet {
             ProphetRequest::Activity(activity) => ProphetReply::Boundaries(self.handle_activity(*activity)),
             ProphetRequest::MayMerge(key) => self.check_merge(&key),
             ProphetRequest::HotKeys => ProphetReply::HotKeys(self.leader.view().traffic.hot_keys()),
-            ProphetRequest::SlowStores(condition) => self.handle_condition(condition),
+            ProphetRequest::SlowStores(condition) => self.handle_latency_report(condition),
             ProphetRequest::Cluster => self.cluster_reply(),
             ProphetRequest::SplitIds { shard, replicas } => self.allocate_split_ids(shard, replicas),
-            ProphetRequest::Membership(asks) => ProphetReply::Removed(self.removed_replicas(node, &asks)),
+            ProphetRequest::Membership(queries) => ProphetReply::Removed(self.removed_replicas(node, &queries)),
             ProphetRequest::Settings | ProphetRequest::Users { .. } | ProphetRequest::Policy { .. } => {
                 return self.handle_policy_read(ticket, node, &request);
             }
@@ -85,7 +85,7 @@ impl Prophet {
             }
             ProphetRequest::Explain(shard) => match self.explain(shard) {
                 Ok(lines) => ProphetReply::Explained(lines),
-                Err(why) => self.unreported_reason(shard).map_or(ProphetReply::Refused(why), ProphetReply::RetryLater),
+                Err(reason) => self.unreported_reason(shard).map_or(ProphetReply::Refused(reason), ProphetReply::RetryLater),
             },
             ProphetRequest::PutUser(user) => return self.put_user(ticket, user),
             ProphetRequest::RemoveUser(name) => return self.remove_user(ticket, name),
@@ -129,14 +129,14 @@ impl Prophet {
 
     /// Proposes an admin command. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn propose_for_admin(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
-        self.propose_or_postpone(PendingRequest::Admin(ticket), command)
+        self.propose_or_reply_retry(PendingRequest::Admin(ticket), command)
     }
 
     /// Proposes `command` and returns `None`. If raft rejects the proposal, returns a response that tells the sender to
     /// retry.
-    pub(super) fn propose_or_postpone(&mut self, waiting: PendingRequest, command: &Command) -> Option<ProphetReply> {
-        let taken = self.propose(waiting, command);
-        (!taken).then(|| ProphetReply::RetryLater("Prophet takes no proposals just now".into()))
+    pub(super) fn propose_or_reply_retry(&mut self, request: PendingRequest, command: &Command) -> Option<ProphetReply> {
+        let is_accepted = self.propose(request, command);
+        (!is_accepted).then(|| ProphetReply::RetryLater("Prophet takes no proposals just now".into()))
     }
 
     /// Registers a new store. Returns `None` if the response is deferred until the proposal completes.
@@ -154,7 +154,7 @@ impl Prophet {
             JoinDecision::Allowed => {}
             // `NotLeader` makes the node retry.
             JoinDecision::RetryLater => return Some(ProphetReply::NotLeader(self.leader_rpc_address())),
-            JoinDecision::Refused(why) => return Some(ProphetReply::Refused(why)),
+            JoinDecision::Refused(reason) => return Some(ProphetReply::Refused(reason)),
         }
         let clash = meta.stores().values().find(|known| known.raft_address == info.raft_address);
         if let Some(known) = clash {
@@ -175,8 +175,8 @@ impl Prophet {
         }
         let info = StoreInfo { state, ..info };
         let split_keys = self.config.initial_split_keys.clone();
-        let taken = self.propose(PendingRequest::Register(ticket), &Command::Register { info, split_keys });
-        (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
+        let is_accepted = self.propose(PendingRequest::Register(ticket), &Command::Register { info, split_keys });
+        (!is_accepted).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
     }
 
     /// Handles a store heartbeat. Returns `None` if the response is deferred.
@@ -194,9 +194,9 @@ impl Prophet {
             Some(known) => Some(self.accept_store_heartbeat(known, heartbeat, orphaned_ranges)),
             None => {
                 planted!(RefuseUnconfirmed, return Some(self.handle_unknown_store(node, heartbeat, orphaned_ranges)));
-                let taken =
+                let is_accepted =
                     self.confirm_leadership(PendingRequest::UnknownStore(ticket, node, heartbeat, orphaned_ranges));
-                (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
+                (!is_accepted).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
             }
         }
     }
@@ -232,15 +232,15 @@ impl Prophet {
         orphaned_ranges: Vec<LeaderlessReplica>,
     ) -> ProphetReply {
         let info = heartbeat.info.clone();
-        let heard = self
+        let last_incarnation = self
             .leader
             .view()
             .stores
             .get(&info.id)
-            .map_or(known.incarnation, |heard| heard.info.incarnation.max(known.incarnation));
-        if !info.incarnation.may_follow(heard) {
+            .map_or(known.incarnation, |report| report.info.incarnation.max(known.incarnation));
+        if !info.incarnation.may_follow(last_incarnation) {
             return ProphetReply::Refused(format!(
-                "{} has sent heartbeats as {heard}; this is {}, an old copy of its data folder. If it is the \
+                "{} has sent heartbeats as {last_incarnation}; this is {}, an old copy of its data folder. If it is the \
                  original, see disown-incarnation in docs/reference/copies.md",
                 info.id, info.incarnation
             ));
@@ -251,10 +251,10 @@ impl Prophet {
             StoreState::Lost => return ProphetReply::Refused(lost_store_message(&info)),
             StoreState::Up | StoreState::Down | StoreState::Draining => {}
         }
-        if let Some(why) = build_too_old_error(info.build, version) {
-            return ProphetReply::Refused(why);
+        if let Some(reason) = build_too_old_error(info.build, version) {
+            return ProphetReply::Refused(reason);
         }
-        let moved = known.incarnation != info.incarnation
+        let has_changed = known.incarnation != info.incarnation
             || known.name != info.name
             || known.heartbeat_ms != info.heartbeat_ms
             || known.raft_address != info.raft_address
@@ -271,7 +271,7 @@ impl Prophet {
             self.next_patrol = self.now;
         }
         self.leader.view_mut().stores.get_mut(&id).expect("it was heard just now").orphaned_ranges = orphaned_ranges;
-        if moved {
+        if has_changed {
             self.propose(PendingRequest::Internal, &Command::PutStores(vec![info]));
         }
         let stores = self.stores();
@@ -295,9 +295,9 @@ impl Prophet {
     }
 
     fn handle_shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<ShardOrder> {
-        let mut news = Vec::new();
+        let mut changed_shards = Vec::new();
         let mut orders = Vec::new();
-        let mut ended = Vec::new();
+        let mut merged = Vec::new();
         let is_of_operator =
             |heartbeat: &ShardHeartbeat| self.leader.view().operators.get(heartbeat.route.shard.id).is_some();
         let may_free_a_store = heartbeats.iter().any(is_of_operator);
@@ -306,28 +306,28 @@ impl Prophet {
             // Ignore a shard leader whose replica predates the restore in progress. The restore recreates every shard
             // with new replicas, so this leader runs on a data directory that was not restored.
             let is_fenced = heartbeat.route.leader.is_some_and(|leader| self.predates_restore(&leader));
-            if is_fenced || self.detect_merged(&heartbeat.route.shard, &mut ended) {
+            if is_fenced || self.detect_merged(&heartbeat.route.shard, &mut merged) {
                 continue;
             }
             let known = self.meta().and_then(|meta| meta.shards().get(&id)).map(|shard| shard.epoch);
             // Ignore a heartbeat with a stale epoch, or from an unknown shard whose id was never allocated for a split.
             // If a new Prophet leader has merely not applied the allocation yet, it will accept a later heartbeat.
-            let is_wrong = known.map_or(!self.is_allocated(id.0), |known| epoch.is_older_than(known));
-            if is_wrong || !self.leader.view_mut().record_shard_heartbeat(heartbeat) {
+            let is_invalid = known.map_or(!self.is_allocated(id.0), |known| epoch.is_older_than(known));
+            if is_invalid || !self.leader.view_mut().record_shard_heartbeat(heartbeat) {
                 probe!(Prophet, "Prophet gets an outdated heartbeat of a shard");
                 continue;
             }
             self.leader.view_mut().shard_heartbeat_times.insert(id, self.now);
             if known != Some(epoch) {
-                news.push(self.leader.view().shards[&id].route.shard.clone());
+                changed_shards.push(self.leader.view().shards[&id].route.shard.clone());
             }
-            ended.extend(self.absorbed_by(&self.leader.view().shards[&id].route.shard));
+            merged.extend(self.absorbed_by(&self.leader.view().shards[&id].route.shard));
             orders.extend(self.advance_shard(id));
         }
-        if !news.is_empty() {
-            self.propose(PendingRequest::Internal, &Command::PutShards(news));
+        if !changed_shards.is_empty() {
+            self.propose(PendingRequest::Internal, &Command::PutShards(changed_shards));
         }
-        self.drop_shards(ended);
+        self.drop_shards(merged);
         if may_free_a_store {
             self.recheck_blocked();
         }
@@ -354,7 +354,7 @@ impl Prophet {
             self.refill_ids();
             return ProphetReply::RetryLater("Prophet is allocating ids".into());
         };
-        self.expect_shard(ShardId(first));
+        self.record_split_shard_id(ShardId(first));
         self.refill_ids();
         let replicas = (first + 1..first + wanted).map(ReplicaId).collect();
         ProphetReply::SplitIds { shard: ShardId(first), replicas }
@@ -372,9 +372,9 @@ impl Prophet {
         let known = self.meta().into_iter().flat_map(|meta| meta.stores().values());
         known
             .map(|store| match self.leader.view().stores.get(&store.id) {
-                Some(heard) => {
-                    let ago = self.now.since(heard.received_at).as_millis() as u64;
-                    StoreInfo { heartbeat_age_ms: Some(ago), state: store.state, ..heard.info.clone() }
+                Some(report) => {
+                    let ago = self.now.since(report.received_at).as_millis() as u64;
+                    StoreInfo { heartbeat_age_ms: Some(ago), state: store.state, ..report.info.clone() }
                 }
                 None => store.clone(),
             })
@@ -413,7 +413,7 @@ impl Prophet {
             .view()
             .stores
             .iter()
-            .flat_map(|(store, heard)| heard.quarantined.iter().map(|(id, _)| (*store, *id)));
+            .flat_map(|(store, report)| report.quarantined.iter().map(|(id, _)| (*store, *id)));
         let peers = reasons.filter_map(|(store, id)| {
             let peer = self.leader.view().shards.get(&id)?.route.shard.peer_on(store)?;
             self.leader.view().is_quarantined(id, peer).then_some(peer.replica)

@@ -27,19 +27,19 @@ impl Prophet {
         let mut changed = settings.clone();
         let proposed = match changed.set(&key, &value).and_then(|()| settings.normalize_for_proposal(&key, &value)) {
             Ok(proposed) => proposed,
-            Err(why) => return Some(ProphetReply::Refused(why)),
+            Err(reason) => return Some(ProphetReply::Refused(reason)),
         };
         let is_shorter = changed.max_store_down_time < settings.max_store_down_time;
         if let Some(store) = self.unreported_store().filter(|_| is_shorter) {
-            let why = format!("Prophet's leader is new and waits for a heartbeat of {store}");
-            return Some(ProphetReply::RetryLater(why));
+            let reason = format!("Prophet's leader is new and waits for a heartbeat of {store}");
+            return Some(ProphetReply::RetryLater(reason));
         }
         self.record_decision(format!("{key} is to be {value}: an administrator asked for it"));
         self.propose_for_admin(ticket, &Command::SetSetting { key, value: proposed })
     }
 
     /// After a migration from data format 6, replicates the first leader's settings as the cluster settings.
-    pub(super) fn share_settings(&mut self) {
+    pub(super) fn replicate_migrated_settings(&mut self) {
         let Some(meta) = self.meta().filter(|meta| meta.has_local_settings()) else { return };
         self.propose(PendingRequest::Internal, &Command::ShareSettings(Box::new(meta.settings().clone())));
     }
@@ -53,14 +53,14 @@ impl Prophet {
 
     /// Returns how long the store may go without a heartbeat before it is marked Down.
     pub(super) fn store_down_time(&self, meta: &MetaMachine, store: &StoreInfo) -> Duration {
-        let promised = self
+        let announced_interval = self
             .leader
             .view()
             .stores
             .get(&store.id)
-            .map_or(store.heartbeat_interval(), |heard| heard.info.heartbeat_interval());
-        planted!(IgnorePromise, let promised = self.store_heartbeat_interval());
-        meta.settings().max_store_down_time.max(promised.saturating_mul(HEARTBEATS_IN_DOWN_TIME))
+            .map_or(store.heartbeat_interval(), |report| report.info.heartbeat_interval());
+        planted!(IgnorePromise, let announced_interval = self.store_heartbeat_interval());
+        meta.settings().max_store_down_time.max(announced_interval.saturating_mul(HEARTBEATS_IN_DOWN_TIME))
     }
 
     /// Returns the maximum time that a new leader waits for the first heartbeats.

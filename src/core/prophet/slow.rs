@@ -15,7 +15,7 @@ const LEADER_TRANSFER_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Prophet {
     /// Records a store's latency report, and responds with all stores that are marked slow.
-    pub(super) fn handle_condition(&mut self, condition: Option<NodeCondition>) -> ProphetReply {
+    pub(super) fn handle_latency_report(&mut self, condition: Option<NodeCondition>) -> ProphetReply {
         let is_known = |own: &NodeCondition| self.meta().is_some_and(|meta| meta.stores().contains_key(&own.store));
         planted!(IgnoreSlowStores, let condition = None);
         if let Some(condition) = condition.filter(is_known) {
@@ -36,19 +36,19 @@ impl Prophet {
         let mut stores = Vec::new();
         // Include all Up stores, not just live ones: a new leader gets latency reports long before heartbeats.
         for info in cluster.stores.values().filter(|info| info.state == StoreState::Up) {
-            let placement = if settings.avoid_leaders.contains(&info.name) {
+            let preference = if settings.avoid_leaders.contains(&info.name) {
                 LeaderPreference::Avoided
             } else if is_preference_met || has_preference && settings.is_preferred_for_leaders(&info.labels) {
-                LeaderPreference::ByPreference
+                LeaderPreference::SetByPreferLeaders
             } else {
                 LeaderPreference::Neutral
             };
-            stores.push((info.id, placement));
+            stores.push((info.id, preference));
         }
-        for (store, verdict) in self.leader.view_mut().slow_detector.evaluate(&stores, self.now) {
-            probe!(Prophet, verdict.is_some(), "Prophet finds a slow store");
+        for (store, slow_mark) in self.leader.view_mut().slow_detector.evaluate(&stores, self.now) {
+            probe!(Prophet, slow_mark.is_some(), "Prophet finds a slow store");
             let name = self.store_name(store);
-            self.record_decision(match verdict {
+            self.record_decision(match slow_mark {
                 Some(slow) => format!("leaders leave {name}, which has a {slow}"),
                 None => format!("{name} no longer counts as slow"),
             });
@@ -59,25 +59,25 @@ impl Prophet {
     /// Transfers Prophet's own leadership to a fitter member if this node is slow or listed in `avoid-leaders`.
     fn transfer_if_unfit(&mut self) {
         let Some((cluster, meta)) = self.scheduling_view().zip(self.meta()) else { return };
-        let handicap = |replica| {
+        let penalty_of = |replica| {
             let store = meta.store_of(meta.member(replica)?.node)?.id;
             Some((cluster.leader_penalty(store), cluster.view.slow_detector.is_suspect(store), replica))
         };
-        let own = handicap(self.group.replica())
+        let own = penalty_of(self.group.replica())
             .filter(|(own, ..)| matches!(own, LeaderPenalty::Slow | LeaderPenalty::Avoided));
         // Do not transfer right after an election. The previous leader may have stepped down so that it can be removed
         // from the group, and must not get the leadership back before that removal.
-        let due = self
+        let earliest_transfer = self
             .leader
             .view()
             .slow_detector
             .next_transfer_at
             .max(self.leader.view().leader_since + LEADER_TRANSFER_INTERVAL / 2);
-        planted!(HandBackAtOnce, let due = self.leader.view().slow_detector.next_transfer_at);
-        let Some((own, ..)) = own.filter(|_| self.now >= due) else { return };
+        planted!(HandBackAtOnce, let earliest_transfer = self.leader.view().slow_detector.next_transfer_at);
+        let Some((own, ..)) = own.filter(|_| self.now >= earliest_transfer) else { return };
         let voters = self.group.voters();
         let fit = self.group.status().caught_up;
-        let best = fit.into_iter().filter(|replica| voters.contains(replica)).filter_map(handicap).min();
+        let best = fit.into_iter().filter(|replica| voters.contains(replica)).filter_map(penalty_of).min();
         if let Some((_, _, successor)) = best.filter(|(other, ..)| *other < own && cluster.settings.leader_limit > 0) {
             probe!(Prophet, "Prophet's leader leaves a node that should not lead");
             self.leader.view_mut().slow_detector.next_transfer_at = self.now + LEADER_TRANSFER_INTERVAL;

@@ -38,7 +38,7 @@ pub(super) enum LeaderPreference {
     /// No preference applies.
     Neutral,
     /// The `prefer-leaders` setting decides whether the store leads, so moderate network latency does not make it slow.
-    ByPreference,
+    SetByPreferLeaders,
     /// The store is listed in `avoid-leaders`.
     Avoided,
 }
@@ -53,8 +53,8 @@ type Slowness = (SlowCause, (Duration, Duration));
 #[derive(Clone, Debug)]
 struct Suspect {
     slowness: Slowness,
-    first_found: Instant,
-    last_found: Instant,
+    first_exceeded_at: Instant,
+    last_exceeded_at: Instant,
     /// When the store was marked slow, or `None` while it is only suspected.
     slow_since: Option<Instant>,
 }
@@ -85,9 +85,9 @@ impl SlowStoreDetector {
     }
 
     pub fn slow_store(&self, store: StoreId, now: Instant) -> Option<SlowStore> {
-        let Suspect { slowness: (cause, delays), last_found, slow_since, .. } = *self.suspects.get(&store)?;
+        let Suspect { slowness: (cause, delays), last_exceeded_at, slow_since, .. } = *self.suspects.get(&store)?;
         let doublings = self.relapses.get(&store).map_or(0, |(count, _)| PROBATION_DOUBLINGS_MAX.min(*count));
-        let probation = (PROBATION * (1 << doublings)).saturating_sub(now.since(last_found));
+        let probation = (PROBATION * (1 << doublings)).saturating_sub(now.since(last_exceeded_at));
         Some(SlowStore { store, cause, delays, slow_for: now.since(slow_since?), probation })
     }
 
@@ -100,26 +100,26 @@ impl SlowStoreDetector {
         let mut found = BTreeMap::new();
         for (nth, cause) in SlowCause::ALL.into_iter().enumerate() {
             let delay = |store| self.reports.get(store).map_or(Duration::ZERO, |(report, _)| report.delays[nth]);
-            let mut usual = median(stores.iter().map(|(store, _)| delay(store)));
+            let mut median_delay = median(stores.iter().map(|(store, _)| delay(store)));
             if cause == SlowCause::Network {
                 // If most stores are listed in `avoid-leaders` and share one remote site, their short round trips set
                 // the median, and every store that may lead would look slow. So use the median of the stores that may
                 // lead if it is higher.
-                let wanted = stores.iter().filter(|(_, placement)| *placement != LeaderPreference::Avoided);
-                usual = usual.max(median(wanted.map(|(store, _)| delay(store))));
+                let wanted = stores.iter().filter(|(_, preference)| *preference != LeaderPreference::Avoided);
+                median_delay = median_delay.max(median(wanted.map(|(store, _)| delay(store))));
             }
-            for (store, placement) in stores {
-                let floor = match (cause, placement) {
+            for (store, preference) in stores {
+                let floor = match (cause, preference) {
                     (SlowCause::Network, LeaderPreference::Avoided) => continue,
-                    (SlowCause::Network, LeaderPreference::ByPreference) => PREFERRED_ROUND_TRIP_MAX,
+                    (SlowCause::Network, LeaderPreference::SetByPreferLeaders) => PREFERRED_ROUND_TRIP_MAX,
                     _ => cause.min_delay(),
                 };
-                let limit = floor.max(usual * NodeCondition::SLOW_FACTOR);
+                let limit = floor.max(median_delay * NodeCondition::SLOW_FACTOR);
                 // Hysteresis: halve the limit for a slow store, so that a latency near the limit does not cause
                 // flapping.
                 let is_slow = self.suspects.get(store).is_some_and(|suspect| suspect.slow_since.is_some());
                 if delay(store) > if is_slow { limit / 2 } else { limit } {
-                    found.entry(*store).or_insert((cause, (delay(store), usual)));
+                    found.entry(*store).or_insert((cause, (delay(store), median_delay)));
                 }
             }
         }
@@ -135,33 +135,33 @@ impl SlowStoreDetector {
         self.relapses
             .retain(|store, (_, at)| self.suspects.contains_key(store) || now.since(*at) < RELAPSE_RESET_AFTER);
         for (&store, &slowness) in &found {
-            let new = Suspect { slowness, first_found: now, last_found: now, slow_since: None };
+            let new = Suspect { slowness, first_exceeded_at: now, last_exceeded_at: now, slow_since: None };
             let suspect = self.suspects.entry(store).or_insert(new);
-            (suspect.slowness, suspect.last_found) = (slowness, now);
+            (suspect.slowness, suspect.last_exceeded_at) = (slowness, now);
         }
         let is_avoided = |store| stores.contains(&(store, LeaderPreference::Avoided));
-        let mut news = Vec::new();
+        let mut changes = Vec::new();
         for SlowStore { store, cause, probation, .. } in self.slow_stores(now) {
             if probation.is_zero() || cause == SlowCause::Network && is_avoided(store) {
                 self.clear_slow_mark(store, now);
-                news.push((store, None));
+                changes.push((store, None));
             }
         }
         // The latency that leaders on the store would suffer now. Zero for an avoided store, which leads nothing
         // whether or not it is marked slow.
-        let harm = |store: &StoreId| match found.get(store) {
+        let leader_latency = |store: &StoreId| match found.get(store) {
             Some((_, (delay, _))) if !is_avoided(*store) => *delay,
             _ => Duration::ZERO,
         };
         let is_due =
-            |suspect: &Suspect| suspect.slow_since.is_none() && now.since(suspect.first_found) >= SUSPICION_PERIOD;
+            |suspect: &Suspect| suspect.slow_since.is_none() && now.since(suspect.first_exceeded_at) >= SUSPICION_PERIOD;
         let due = self.suspects.iter().filter(|(_, suspect)| is_due(suspect));
-        let Some(worst) = due.map(|(store, _)| *store).max_by_key(harm) else { return news };
+        let Some(worst) = due.map(|(store, _)| *store).max_by_key(leader_latency) else { return changes };
         let slow = self.slow_stores(now);
         if 2 * (slow.len() + 1) >= stores.len() {
-            let mildest = slow.iter().map(|slow| slow.store).min_by_key(harm);
-            let Some(mildest) = mildest.filter(|mildest| harm(mildest) * DISPLACING_FACTOR < harm(&worst)) else {
-                return news;
+            let mildest = slow.iter().map(|slow| slow.store).min_by_key(leader_latency);
+            let Some(mildest) = mildest.filter(|mildest| leader_latency(mildest) * DISPLACING_FACTOR < leader_latency(&worst)) else {
+                return changes;
             };
             // The mildest store loses its slow mark to the worst one. If it is still over the latency limit, keep it as
             // a suspect, so that balancing moves no leaders to it.
@@ -170,11 +170,11 @@ impl SlowStoreDetector {
             } else {
                 self.clear_slow_mark(mildest, now);
             }
-            news.push((mildest, None));
+            changes.push((mildest, None));
         }
         self.suspects.entry(worst).and_modify(|suspect| suspect.slow_since = Some(now));
-        news.push((worst, self.slow_store(worst, now)));
-        news
+        changes.push((worst, self.slow_store(worst, now)));
+        changes
     }
 
     fn clear_slow_mark(&mut self, store: StoreId, now: Instant) {
@@ -195,29 +195,29 @@ fn median(delays: impl Iterator<Item = Duration>) -> Duration {
 mod tests {
     use super::*;
 
-    use LeaderPreference::{Avoided, ByPreference, Neutral};
+    use LeaderPreference::{Avoided, SetByPreferLeaders, Neutral};
 
     /// A test store: its leader preference, sync latency in ms, and round-trip time in ms.
     type Store = (LeaderPreference, u64, u64);
 
     /// Simulates `seconds` seconds of reports from `stores`, and returns the ids of the stores marked slow at the end.
-    fn run_reports(conditions: &mut SlowStoreDetector, now: &mut Instant, stores: &[Store], seconds: u32) -> Vec<u64> {
-        let placed: Vec<_> = (0..).map(StoreId).zip(stores.iter().map(|(placement, ..)| *placement)).collect();
+    fn simulate_reports(detector: &mut SlowStoreDetector, now: &mut Instant, stores: &[Store], seconds: u32) -> Vec<u64> {
+        let placed: Vec<_> = (0..).map(StoreId).zip(stores.iter().map(|(preference, ..)| *preference)).collect();
         for _ in 0..seconds {
             *now = *now + Duration::from_secs(1);
             for ((store, _), (_, sync, round_trip)) in placed.iter().zip(stores) {
                 let delays = [0, *sync, *round_trip].map(Duration::from_millis);
-                conditions.record_report(NodeCondition { store: *store, delays, has_corrupt_file: false }, *now);
+                detector.record_report(NodeCondition { store: *store, delays, has_corrupt_file: false }, *now);
             }
-            conditions.evaluate(&placed, *now);
+            detector.evaluate(&placed, *now);
         }
-        conditions.slow_stores(*now).iter().map(|slow| slow.store.0).collect()
+        detector.slow_stores(*now).iter().map(|slow| slow.store.0).collect()
     }
 
     /// Simulates reports from stores with the given sync latencies in ms and no network latency. Returns the slow
     /// stores.
-    fn run_with_syncs(conditions: &mut SlowStoreDetector, now: &mut Instant, syncs: &[u64], seconds: u32) -> Vec<u64> {
-        run_reports(conditions, now, &Vec::from_iter(syncs.iter().map(|sync| (Neutral, *sync, 0))), seconds)
+    fn simulate_sync_latencies(detector: &mut SlowStoreDetector, now: &mut Instant, syncs: &[u64], seconds: u32) -> Vec<u64> {
+        simulate_reports(detector, now, &Vec::from_iter(syncs.iter().map(|sync| (Neutral, *sync, 0))), seconds)
     }
 
     const FAST: Store = (Neutral, 1, 1);
@@ -225,26 +225,26 @@ mod tests {
     #[test]
     fn expected_network_latency_is_not_slow() {
         let slow =
-            |stores: &[Store]| run_reports(&mut SlowStoreDetector::default(), &mut Instant::default(), stores, 10);
+            |stores: &[Store]| simulate_reports(&mut SlowStoreDetector::default(), &mut Instant::default(), stores, 10);
         assert_eq!(slow(&[FAST, FAST, (Neutral, 1, 30)]), [2]);
         assert!(slow(&[FAST, FAST, (Avoided, 1, 300)]).is_empty());
-        assert!(slow(&[FAST, FAST, (ByPreference, 1, 30)]).is_empty());
-        assert_eq!(slow(&[FAST, FAST, (ByPreference, 1, 300)]), [2]);
+        assert!(slow(&[FAST, FAST, (SetByPreferLeaders, 1, 30)]).is_empty());
+        assert_eq!(slow(&[FAST, FAST, (SetByPreferLeaders, 1, 300)]), [2]);
         assert!(slow(&[(Neutral, 1, 30), (Avoided, 1, 1), (Avoided, 1, 1)]).is_empty(), "the avoided ones are away");
         assert!(slow(&[(Neutral, 1, 30), (Neutral, 0, 0), (Avoided, 1, 30)]).is_empty(), "the near peer is down");
         assert_eq!(slow(&[FAST, FAST, (Avoided, 200, 30)]), [2], "its disk still counts");
     }
 
     #[test]
-    fn avoiding_a_distant_store_clears_its_slow_mark() {
-        let conditions = &mut SlowStoreDetector::default();
+    fn avoid_leaders_setting_clears_slow_mark_of_distant_store() {
+        let detector = &mut SlowStoreDetector::default();
         let now = &mut Instant::default();
-        assert_eq!(run_reports(conditions, now, &[FAST, FAST, (Neutral, 1, 30)], 10), [2]);
-        assert!(run_reports(conditions, now, &[FAST, FAST, (Avoided, 1, 30)], 1).is_empty());
+        assert_eq!(simulate_reports(detector, now, &[FAST, FAST, (Neutral, 1, 30)], 10), [2]);
+        assert!(simulate_reports(detector, now, &[FAST, FAST, (Avoided, 1, 30)], 1).is_empty());
     }
 
     #[test]
-    fn much_slower_store_displaces_a_marked_one() {
+    fn slow_mark_moves_to_a_much_slower_store() {
         let distant = (Neutral, 1, 30);
         let slow_disk = (Neutral, 200, 1);
         let avoided = (Avoided, 900, 1);
@@ -252,29 +252,29 @@ mod tests {
         // recovers.
         let cases = [(distant, distant, slow_disk), (avoided, avoided, distant), (slow_disk, FAST, slow_disk)];
         for (before, after, slower) in cases {
-            let conditions = &mut SlowStoreDetector::default();
+            let detector = &mut SlowStoreDetector::default();
             let now = &mut Instant::default();
-            assert_eq!(run_reports(conditions, now, &[FAST, FAST, before], 10), [2]);
-            assert_eq!(run_reports(conditions, now, &[slower, FAST, after], 5), [0], "{after:?}");
+            assert_eq!(simulate_reports(detector, now, &[FAST, FAST, before], 10), [2]);
+            assert_eq!(simulate_reports(detector, now, &[slower, FAST, after], 5), [0], "{after:?}");
             for _ in 0..60 {
-                assert_eq!(run_reports(conditions, now, &[slower, FAST, after], 1), [0], "{after:?}");
-                assert_eq!(conditions.is_suspect(StoreId(2)), after != FAST);
+                assert_eq!(simulate_reports(detector, now, &[slower, FAST, after], 1), [0], "{after:?}");
+                assert_eq!(detector.is_suspect(StoreId(2)), after != FAST);
             }
         }
     }
 
     #[test]
     fn slow_mark_does_not_flap_between_similar_stores() {
-        let conditions = &mut SlowStoreDetector::default();
+        let detector = &mut SlowStoreDetector::default();
         let now = &mut Instant::default();
-        assert_eq!(run_reports(conditions, now, &[FAST, FAST, (Neutral, 1, 60)], 10), [2]);
-        assert_eq!(run_reports(conditions, now, &[(Neutral, 90, 1), FAST, (Neutral, 1, 60)], 60), [2]);
+        assert_eq!(simulate_reports(detector, now, &[FAST, FAST, (Neutral, 1, 60)], 10), [2]);
+        assert_eq!(simulate_reports(detector, now, &[(Neutral, 90, 1), FAST, (Neutral, 1, 60)], 60), [2]);
     }
 
     #[test]
     fn only_a_minority_with_fast_peers_is_marked_slow() {
         let slow = |syncs: &[u64], seconds| {
-            run_with_syncs(&mut SlowStoreDetector::default(), &mut Instant::default(), syncs, seconds)
+            simulate_sync_latencies(&mut SlowStoreDetector::default(), &mut Instant::default(), syncs, seconds)
         };
         assert_eq!(slow(&[1, 900, 2], 10), [1]);
         assert_eq!(slow(&[1, 900, 2, 500, 1], 10), [1, 3]);
@@ -285,13 +285,13 @@ mod tests {
     }
 
     #[test]
-    fn each_relapse_doubles_the_probation() {
-        let conditions = &mut SlowStoreDetector::default();
+    fn probation_doubles_each_time_a_store_is_marked_slow_again() {
+        let detector = &mut SlowStoreDetector::default();
         let now = &mut Instant::default();
         for probation in [30, 60, 120] {
-            assert_eq!(run_with_syncs(conditions, now, &[1, 900, 1], 10), [1]);
-            assert_eq!(run_with_syncs(conditions, now, &[1, 1, 1], probation - 1), [1]);
-            assert!(run_with_syncs(conditions, now, &[1, 1, 1], 1).is_empty());
+            assert_eq!(simulate_sync_latencies(detector, now, &[1, 900, 1], 10), [1]);
+            assert_eq!(simulate_sync_latencies(detector, now, &[1, 1, 1], probation - 1), [1]);
+            assert!(simulate_sync_latencies(detector, now, &[1, 1, 1], 1).is_empty());
         }
     }
 }

@@ -23,9 +23,9 @@ impl Prophet {
     pub(super) fn successor_stores(&self) -> BTreeMap<StoreId, StoreId> {
         let in_use = || self.meta().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_gone());
         let mut latest: BTreeMap<_, &ReportedStore> = BTreeMap::new();
-        for heard in in_use().filter_map(|store| self.leader.view().stores.get(&store.id)) {
-            let known = latest.entry(heard.info.name_and_address()).or_insert(heard);
-            *known = if known.received_at < heard.received_at { heard } else { known };
+        for report in in_use().filter_map(|store| self.leader.view().stores.get(&store.id)) {
+            let known = latest.entry(report.info.name_and_address()).or_insert(report);
+            *known = if known.received_at < report.received_at { report } else { known };
         }
         let successor = |old: &StoreInfo| {
             let new = latest.get(&old.name_and_address()).filter(|new| new.info.id != old.id)?;
@@ -36,9 +36,9 @@ impl Prophet {
             // A store with a lower id can be the successor too, if the node has returned to an earlier data directory.
             // In that case wait until the other store has timed out, since the heartbeat from the earlier directory may
             // merely have been delayed.
-            let is_missed = self.store_responsiveness(old.id) != Responsiveness::Responsive
+            let has_timed_out = self.store_responsiveness(old.id) != Responsiveness::Responsive
                 && self.leader.view().is_alive(new.info.id, self.now);
-            (has_ended && new.info.id > old.id || is_missed).then_some((old.id, new.info.id))
+            (has_ended && new.info.id > old.id || has_timed_out).then_some((old.id, new.info.id))
         };
         in_use().filter_map(successor).collect()
     }
@@ -68,14 +68,14 @@ impl Prophet {
     /// Declares `old` Down, and removes it once it is empty.
     pub(super) fn retire_replaced_store(&mut self, old: StoreId, new: StoreId) {
         let Some(meta) = self.meta() else { return };
-        let may_go = || {
+        let may_remove = || {
             self.store_responsiveness(old) != Responsiveness::Responsive
                 && self.leader.get().recovery_round().is_none()
                 && self.check_store_removal(old).is_ok()
         };
         let state = match meta.stores()[&old].state {
             StoreState::Up => StoreState::Down,
-            _ if may_go() => StoreState::Removed,
+            _ if may_remove() => StoreState::Removed,
             _ => return,
         };
         if self.propose(PendingRequest::Internal, &Command::SetStoreState { store: old, state }) {

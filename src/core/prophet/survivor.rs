@@ -22,7 +22,7 @@ use crate::{
 const HEARTBEAT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The progress of a member that is forming a new single-member group.
-pub(super) enum SurvivorState {
+pub(super) enum SoleMemberRecovery {
     /// Recovering from a quorum loss: the member applies its log, then merges in what the other nodes know.
     Recovering(Ticket, Box<ClusterKnowledge>),
     /// Restoring from volume snapshots: the member applies its log, then follows the restore plan.
@@ -59,8 +59,8 @@ impl Prophet {
         let is_store = info.node == node && !info.id.is_none();
         if is_store && self.group.leadership().0.is_none() {
             let now = self.now;
-            let lately = self.store_discovery_time() * 2;
-            self.heartbeat_senders.stores.retain(|_, (_, at)| now.since(*at) <= lately);
+            let retention = self.store_discovery_time() * 2;
+            self.heartbeat_senders.stores.retain(|_, (_, at)| now.since(*at) <= retention);
             let is_full = self.heartbeat_senders.stores.len() >= STORES_MAX;
             self.heartbeat_senders.stores.extend((!is_full).then_some((info.id, (info, now))));
         }
@@ -83,13 +83,13 @@ impl Prophet {
                     own.name
                 ));
             }
-            let callers = self
+            let senders = self
                 .heartbeat_senders
                 .stores
                 .values()
                 .filter(|(_, at)| self.now.since(*at) <= self.store_discovery_time() * 2);
             knowledge.merge(ClusterKnowledge {
-                stores: callers.map(|(info, _)| info.clone()).collect(),
+                stores: senders.map(|(info, _)| info.clone()).collect(),
                 ..ClusterKnowledge::default()
             });
         }
@@ -106,7 +106,7 @@ impl Prophet {
 
     /// Starts forming a new single-member group after a quorum loss. `lost` has the names of the lost nodes. Returns
     /// `None` if the response is deferred until this member leads the new group.
-    pub(super) fn continue_alone(
+    pub(super) fn recover_as_sole_member(
         &mut self,
         ticket: Ticket,
         lost: &[String],
@@ -121,12 +121,12 @@ impl Prophet {
         // a member has a higher id than any in the request, and does not count as lost.
         let newest = knowledge.members.iter().map(|member| member.id).max();
         let is_lost = |member: &MemberInfo| lost.contains(&member.name) && newest.is_none_or(|id| member.id <= id);
-        let are_left = 2 * voters().filter(|member| !is_lost(member)).count() > voters().count();
-        if are_left || !members.iter().any(|member| member.id == self.group.replica()) {
+        let has_quorum = 2 * voters().filter(|member| !is_lost(member)).count() > voters().count();
+        if has_quorum || !members.iter().any(|member| member.id == self.group.replica()) {
             return Some(ProphetReply::RetryLater("it knows more members that are left, or has no data".into()));
         }
         self.group.leave_and_commit_all();
-        self.survivor = Some(SurvivorState::Recovering(ticket, knowledge));
+        self.survivor = Some(SoleMemberRecovery::Recovering(ticket, knowledge));
         None
     }
 
@@ -146,7 +146,7 @@ impl Prophet {
             None => self.group.campaign_if_sole_voter(),
             Some(plan) if plan.survivor.node == node => {
                 self.group.leave_and_commit_all();
-                self.survivor = Some(SurvivorState::Restoring(Box::new(plan.clone())));
+                self.survivor = Some(SoleMemberRecovery::Restoring(Box::new(plan.clone())));
             }
             Some(_) => self.exit_reason = Some(MemberExit::Replaced),
         }
@@ -154,7 +154,7 @@ impl Prophet {
 
     /// Opens the new single-member group, if the previous batch wrote one.
     pub(super) fn open_new_group(&mut self, view: &View) -> Result<(), EngineError> {
-        let Some(SurvivorState::GroupWritten(ticket)) = self.survivor else { return Ok(()) };
+        let Some(SoleMemberRecovery::GroupWritten(ticket)) = self.survivor else { return Ok(()) };
         self.survivor = None;
         let config = self.config.group.clone();
         let rng = self.rng.fork();
@@ -172,18 +172,18 @@ impl Prophet {
         let Some(survivor) = self.survivor.take_if(|_| self.group.has_applied_all()) else { return Ok(()) };
         let Some(mut machine) = self.meta().cloned() else { return Ok(()) };
         let (own, ticket) = match survivor {
-            SurvivorState::Recovering(ticket, knowledge) => {
+            SoleMemberRecovery::Recovering(ticket, knowledge) => {
                 // The member has no metadata entry if the log that it has just applied contained its own removal.
                 let Some(own) = self.own_info() else { return Ok(()) };
                 planted!(RecoverAlone, let knowledge = Box::<ClusterKnowledge>::default());
                 machine.merge_knowledge(*knowledge, batch)?;
                 (MemberInfo { voter: true, ..own }, Some(ticket))
             }
-            SurvivorState::Restoring(plan) => {
+            SoleMemberRecovery::Restoring(plan) => {
                 machine.begin_restore(&plan, batch)?;
                 (plan.survivor, None)
             }
-            SurvivorState::GroupWritten(_) => unreachable!("this turn has opened the new group"),
+            SoleMemberRecovery::GroupWritten(_) => unreachable!("this turn has opened the new group"),
         };
         machine.become_sole_member(&own, batch)?;
         probe!(Recovery, "a member of Prophet goes on alone after the majority is lost");
@@ -195,7 +195,7 @@ impl Prophet {
             &machine,
             batch,
         );
-        self.survivor = Some(SurvivorState::GroupWritten(ticket));
+        self.survivor = Some(SoleMemberRecovery::GroupWritten(ticket));
         Ok(())
     }
 }

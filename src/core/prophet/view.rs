@@ -152,7 +152,7 @@ impl ClusterView {
         let StoreHeartbeat { info, mut quarantined, leaderless, missing_shards } = heartbeat;
         quarantined.sort_unstable();
         let id = info.id;
-        let reported = quarantined.clone();
+        let new_quarantined = quarantined.clone();
         let known = self.stores.get(&id).filter(|known| known.info.incarnation == info.incarnation);
         let first_received_at = known.map_or(now, |known| known.first_received_at);
         let incoming = self
@@ -166,7 +166,7 @@ impl ClusterView {
         let reclaimable = last.map(|last| last.still_reclaimable(info.available, now)).unwrap_or_default();
         let newly_used_bytes = last.map_or(0, |last| last.info.available.saturating_sub(info.available));
         self.capacities.replace(last.map_or(0, |last| last.info.capacity), info.capacity);
-        let heard = ReportedStore {
+        let report = ReportedStore {
             info,
             quarantined,
             leaderless,
@@ -180,22 +180,22 @@ impl ClusterView {
             first_received_at,
             is_persisted: false,
         };
-        let before = self.stores.insert(id, heard);
-        before.map(|heard| heard.quarantined).unwrap_or_default() != reported
+        let before = self.stores.insert(id, report);
+        before.map(|report| report.quarantined).unwrap_or_default() != new_quarantined
     }
 
     /// Whether the store has reported that its replica of the shard is quarantined.
     pub fn is_quarantined(&self, shard: ShardId, peer: &Peer) -> bool {
-        let heard = self.stores.get(&peer.store).filter(|heard| !heard.quarantined.is_empty());
-        let is_named = |replica| heard.is_some_and(|heard| heard.quarantined.binary_search(&(shard, replica)).is_ok());
-        is_named(peer.replica) || is_named(ReplicaId::NONE)
+        let report = self.stores.get(&peer.store).filter(|report| !report.quarantined.is_empty());
+        let is_listed = |replica| report.is_some_and(|report| report.quarantined.binary_search(&(shard, replica)).is_ok());
+        is_listed(peer.replica) || is_listed(ReplicaId::NONE)
     }
 
     /// Whether the store has reported `peer` as quarantined by its exact replica id. Unlike [`Self::is_quarantined`],
     /// ignores reports with an unreadable id.
     pub fn is_quarantined_by_id(&self, shard: ShardId, peer: &Peer) -> bool {
-        let heard = self.stores.get(&peer.store);
-        heard.is_some_and(|heard| heard.quarantined.binary_search(&(shard, peer.replica)).is_ok())
+        let report = self.stores.get(&peer.store);
+        report.is_some_and(|report| report.quarantined.binary_search(&(shard, peer.replica)).is_ok())
     }
 
     /// Records a shard heartbeat. Returns false, and ignores the heartbeat, if its epoch or term is stale.
@@ -273,7 +273,7 @@ impl ClusterView {
 
     /// Returns the capacity of `store` relative to the average capacity, or 1 if it is unknown.
     pub fn capacity_share(&self, store: StoreId) -> f64 {
-        match self.stores.get(&store).map_or(0, |heard| heard.info.capacity) {
+        match self.stores.get(&store).map_or(0, |report| report.info.capacity) {
             0 => 1.0,
             capacity => capacity as f64 / (self.capacities.bytes / self.capacities.stores) as f64,
         }
@@ -318,16 +318,16 @@ impl ClusterView {
     /// Returns the time since the store's last heartbeat. Without one, counts from the store's registration or this
     /// leader's election, whichever is later.
     pub fn time_since_heartbeat(&self, store: StoreId, now: Instant) -> Duration {
-        let heard =
-            self.stores.get(&store).map(|heard| heard.received_at).or_else(|| self.registered_at.get(&store).copied());
-        now.since(heard.map_or(self.leader_since, |at| at.max(self.leader_since)))
+        let report =
+            self.stores.get(&store).map(|report| report.received_at).or_else(|| self.registered_at.get(&store).copied());
+        now.since(report.map_or(self.leader_since, |at| at.max(self.leader_since)))
     }
 
     /// Whether this leader has received a recent heartbeat from the store. A store stops being alive after missing
     /// several.
     pub fn is_alive(&self, store: StoreId, now: Instant) -> bool {
-        let heard = self.stores.get(&store);
-        heard.is_some_and(|heard| now.since(heard.received_at) <= heard.info.silence_max())
+        let report = self.stores.get(&store);
+        report.is_some_and(|report| now.since(report.received_at) <= report.info.silence_max())
     }
 }
 
@@ -336,17 +336,17 @@ impl ClusterView {
 fn record_voter_moves(stores: &mut BTreeMap<StoreId, ReportedStore>, before: &Shard, heartbeat: &ShardHeartbeat) {
     let after = &heartbeat.route.shard;
     for arrived in after.voters().filter(|peer| !before.peers.contains(peer)) {
-        if let Some(heard) = stores.get_mut(&arrived.store) {
-            heard.last_progress_at = heard.received_at;
+        if let Some(report) = stores.get_mut(&arrived.store) {
+            report.last_progress_at = report.received_at;
         }
     }
     for removed in before.voters().filter(|peer| after.peer(peer.replica).is_none()) {
-        if let Some(heard) = stores.get_mut(&removed.store) {
+        if let Some(report) = stores.get_mut(&removed.store) {
             // Add one heartbeat interval to the deadline, since the replica may have been removed that long after the
             // store's last heartbeat.
-            let until = heard.received_at + heard.info.heartbeat_interval().saturating_add(SPACE_RECLAIM_TIME);
-            heard.reclaimable =
-                ReclaimableSpace { bytes: heard.reclaimable.bytes.saturating_add(heartbeat.size), until };
+            let until = report.received_at + report.info.heartbeat_interval().saturating_add(SPACE_RECLAIM_TIME);
+            report.reclaimable =
+                ReclaimableSpace { bytes: report.reclaimable.bytes.saturating_add(heartbeat.size), until };
         }
     }
 }

@@ -22,7 +22,7 @@ pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> R
         // boundary of the form key plus zero bytes, which scans return as a resume position. Avoiding the whole range
         // of possible buckets could make a shard unsplittable, since clients may store any number of keys there.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
-        let needs_buckets = |head: RowHeader| is_position || head.row.writes.has_spilled();
+        let needs_buckets = |header: RowHeader| is_position || header.row.writes.has_spilled();
         if WriteId::is_bucket(wanted) || RowHeader::read(view, key)?.is_some_and(needs_buckets) {
             probe!(SplitsAndMerges, "a boundary is moved, since it would part a key from its buckets");
             return Ok([key.to_vec(), [key, &[1]].concat()].into_iter().find(is_legal));
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn split_key_never_separates_a_key_from_its_buckets() {
+    fn split_key_never_separates_a_key_from_its_write_id_rows() {
         let view = shard().0.view();
         let moved = |start: &str, end: &[u8], wanted: &[u8]| {
             valid_split_key(&view, &KeyRange { start: start.into(), end: end.into() }, wanted).unwrap()
@@ -79,16 +79,16 @@ mod tests {
     }
 
     #[test]
-    fn no_page_ends_at_a_bucket() {
+    fn scan_page_never_ends_at_an_internal_write_id_row() {
         let (engine, machine) = shard();
         let view = engine.view();
         let rows = ShardView::new(&view, ShardId(1)).with_machine(0, &machine).unwrap();
         let range = KeyRange { start: b"a\0".to_vec(), end: Vec::new() };
         for (order, expected) in [(Order::Ascending, "c"), (Order::Descending, "a\0\0")] {
-            let mut taken = 0;
+            let mut count = 0;
             let has_room = |_: &_, _| {
-                taken += 1;
-                taken <= 2
+                count += 1;
+                count <= 2
             };
             let (next, _) = rows.scan(&range, order, usize::MAX, has_room).unwrap().unwrap();
             assert_eq!(next, Some(expected.into()));

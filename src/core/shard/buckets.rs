@@ -28,7 +28,7 @@ const INLINE_WRITE_IDS_MAX: Threshold<usize> = threshold!("row-write-ids", 16);
 
 /// The retry delay in milliseconds for a write from a node that has not learned of cluster version 18. Its write id
 /// lacks the idempotency key, which is needed to find an earlier attempt in the key's overflow rows.
-const UNNAMED_ID_RETRY_MILLIS: u64 = 1000;
+const LEGACY_WRITE_ID_RETRY_MILLIS: u64 = 1000;
 
 /// A decoded bucket: an internal overflow row that holds write ids which do not fit into the row of a frequently
 /// written key.
@@ -66,20 +66,20 @@ impl KvMachine {
         let mut has_conflict = writes.has_conflict(id, time);
         let mut wait = writes.millis_until_room(time);
         let mut wait_for_lookup = None;
-        let own = BucketSelector::for_id(id);
+        let own_selector = BucketSelector::for_id(id);
         // Search the overflow row that the idempotency key selects, and the one that the request hash selects. An
         // attempt from before the upgrade to cluster version 18 was stored by its hash, since its id did not include
         // the idempotency key.
-        for (by, form) in [(BucketSelector::Name, id), (BucketSelector::Hash, id.without_name())] {
-            let spilled_for = writes.spill_millis_left(by, time);
-            let spills = by == own && self.should_spill(id, writes);
+        for (selector, form) in [(BucketSelector::Name, id), (BucketSelector::Hash, id.without_name())] {
+            let spilled_for = writes.spill_millis_left(selector, time);
+            let spills = selector == own_selector && self.should_spill(id, writes);
             if spilled_for.is_none() && !spills {
                 continue;
             }
-            if BucketSelector::for_id(form) != by {
+            if BucketSelector::for_id(form) != selector {
                 // The sending node has not learned of the upgrade to cluster version 18 yet. Its write ids will soon
                 // include the idempotency key, so let it retry.
-                wait_for_lookup = Some(UNNAMED_ID_RETRY_MILLIS);
+                wait_for_lookup = Some(LEGACY_WRITE_ID_RETRY_MILLIS);
                 continue;
             }
             let Some(bucket) = self.bucket(key, form, batch)? else {
@@ -148,13 +148,13 @@ pub(super) fn record_write_id(
     writes: &mut RecentWrites,
     bucket: Option<&mut Bucket>,
     id: WriteId,
-    judged: ConditionResult,
+    result: ConditionResult,
     time: u64,
 ) {
-    let Some(Bucket { row, .. }) = bucket else { return writes.add(id, judged, time) };
+    let Some(Bucket { row, .. }) = bucket else { return writes.add(id, result, time) };
     row.writes.remove_expired(time);
-    row.writes.add(id, judged, time);
-    writes.mark_spill(id, judged, time);
+    row.writes.add(id, result, time);
+    writes.mark_spill(id, result, time);
 }
 
 fn key_busy_reply(millis: u64) -> Reply {
@@ -183,10 +183,10 @@ mod tests {
         fn with_writes(count: u64, may_spill: bool) -> Fixture {
             let engine = Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap();
             let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
-            let mut rig =
+            let mut fixture =
                 Fixture { machine: KvMachine::empty(shard), batch: Batch::new(engine.view()), _engine: engine };
-            (0..count).for_each(|number| assert_eq!(rig.write(number, may_spill), Ok(number + 1)));
-            rig
+            (0..count).for_each(|number| assert_eq!(fixture.write(number, may_spill), Ok(number + 1)));
+            fixture
         }
 
         /// Writes `k` with the id `number`, and returns the write's version or its rejection.
@@ -196,7 +196,7 @@ mod tests {
             write.id = write.id.map(|id| id.spilling(may_spill));
             match self.machine.write(write, ProposalContext::plain(Epoch::FIRST.version), &mut self.batch).unwrap() {
                 Reply::Written(written, ..) => Ok(written.condition_result.version.unwrap()),
-                Reply::KeyIsBusy(why) => Err(why),
+                Reply::KeyIsBusy(reason) => Err(reason),
                 other => panic!("{other:?}"),
             }
         }
@@ -205,7 +205,7 @@ mod tests {
     impl Fixture {
         /// Writes `k` with the idempotency key `number`, as a node at cluster version 18 does. Returns the write's
         /// version, or `None` if the idempotency key is rejected as reused.
-        fn write_named(&mut self, number: u64, value: &'static str) -> Option<u64> {
+        fn write_with_idempotency_key(&mut self, number: u64, value: &'static str) -> Option<u64> {
             let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put(value.into())) };
             let mut write = put.with_idempotency_key(&number.to_be_bytes());
             write.id = write.id.map(|id| id.spilling(true));
@@ -218,60 +218,60 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_key_refuses_a_changed_request_for_ten_minutes() {
-        let mut rig = Fixture::with_writes(0, true);
-        (0..1000).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
+    fn reused_idempotency_key_is_rejected_for_ten_minutes_on_a_busy_key() {
+        let mut fixture = Fixture::with_writes(0, true);
+        (0..1000).for_each(|number| assert_eq!(fixture.write_with_idempotency_key(number, "v"), Some(number + 1)));
         for number in 0..1000 {
-            rig.machine.bytes_read = 0;
-            assert_eq!(rig.write_named(number, "changed"), None);
-            assert!(rig.machine.bytes_read < 2000, "{} bytes", rig.machine.bytes_read);
-            assert_eq!(rig.write_named(number, "v"), Some(number + 1));
+            fixture.machine.bytes_read = 0;
+            assert_eq!(fixture.write_with_idempotency_key(number, "changed"), None);
+            assert!(fixture.machine.bytes_read < 2000, "{} bytes", fixture.machine.bytes_read);
+            assert_eq!(fixture.write_with_idempotency_key(number, "v"), Some(number + 1));
         }
-        rig.machine.time += 600_001;
-        assert_eq!(rig.write_named(500, "changed"), Some(1001));
+        fixture.machine.time += 600_001;
+        assert_eq!(fixture.write_with_idempotency_key(500, "changed"), Some(1001));
     }
 
     #[test]
-    fn retries_apply_once_across_upgrade_to_named_ids() {
-        let mut rig = Fixture::with_writes(100, true);
-        (0..200).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
-        (0..200).for_each(|number| assert_eq!(rig.write_named(number, "v"), Some(number + 1)));
+    fn retries_apply_once_across_upgrade_to_cluster_version_18() {
+        let mut fixture = Fixture::with_writes(100, true);
+        (0..200).for_each(|number| assert_eq!(fixture.write_with_idempotency_key(number, "v"), Some(number + 1)));
+        (0..200).for_each(|number| assert_eq!(fixture.write_with_idempotency_key(number, "v"), Some(number + 1)));
         // These retries come through a node that has not learned of the upgrade to cluster version 18.
-        (0..100).for_each(|number| assert_eq!(rig.write(number, true), Ok(number + 1)));
+        (0..100).for_each(|number| assert_eq!(fixture.write(number, true), Ok(number + 1)));
         for number in 100..200 {
-            let retried = rig.write(number, true);
+            let retried = fixture.write(number, true);
             assert!(retried == Ok(number + 1) || retried == Err(BusyKey { seconds: 1 }), "{retried:?}");
         }
-        assert_eq!(rig.machine.revision, 200);
+        assert_eq!(fixture.machine.revision, 200);
     }
 
     #[test]
-    fn a_busy_key_finds_each_id_by_reading_two_short_rows() {
-        let mut rig = Fixture::with_writes(10_000, true);
+    fn write_id_lookup_on_a_busy_key_reads_only_two_short_rows() {
+        let mut fixture = Fixture::with_writes(10_000, true);
         for number in 0..10_000 {
-            rig.machine.bytes_read = 0;
-            assert_eq!(rig.write(number, number % 2 == 0), Ok(number + 1));
-            assert!(rig.machine.bytes_read < 2000, "{} bytes", rig.machine.bytes_read);
+            fixture.machine.bytes_read = 0;
+            assert_eq!(fixture.write(number, number % 2 == 0), Ok(number + 1));
+            assert!(fixture.machine.bytes_read < 2000, "{} bytes", fixture.machine.bytes_read);
         }
-        rig.machine.time += 600_001;
-        assert_eq!(rig.write(9_999, true), Ok(10_001));
+        fixture.machine.time += 600_001;
+        assert_eq!(fixture.write(9_999, true), Ok(10_001));
     }
 
     #[test]
-    fn a_full_row_from_before_the_upgrade_keeps_its_ids_and_spills() {
-        let mut rig = Fixture::with_writes(256, false);
-        rig.machine.time += 100_500;
-        assert_eq!(rig.write(256, false), Err(BusyKey { seconds: 500 }));
-        assert_eq!([256, 3, 256].map(|number| rig.write(number, true)), [257, 4, 257].map(Ok));
+    fn row_full_of_write_ids_keeps_them_and_spills_new_ones_after_upgrade() {
+        let mut fixture = Fixture::with_writes(256, false);
+        fixture.machine.time += 100_500;
+        assert_eq!(fixture.write(256, false), Err(BusyKey { seconds: 500 }));
+        assert_eq!([256, 3, 256].map(|number| fixture.write(number, true)), [257, 4, 257].map(Ok));
     }
 
     #[test]
-    fn key_separated_from_its_buckets_repeats_no_write() {
-        let mut rig = Fixture::with_writes(100, true);
-        rig.machine.shard.range.end = b"k\0".to_vec();
-        assert_eq!(rig.write(3, true), Ok(4));
-        assert!(rig.write(99, true).is_err());
-        rig.machine.time += 600_001;
-        assert_eq!(rig.write(100, true), Ok(101));
+    fn key_split_from_its_write_id_rows_never_applies_a_retry_twice() {
+        let mut fixture = Fixture::with_writes(100, true);
+        fixture.machine.shard.range.end = b"k\0".to_vec();
+        assert_eq!(fixture.write(3, true), Ok(4));
+        assert!(fixture.write(99, true).is_err());
+        fixture.machine.time += 600_001;
+        assert_eq!(fixture.write(100, true), Ok(101));
     }
 }

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_clock_of_three_never_moves_a_bound_past_the_true_time() {
+    fn wall_time_bounds_contain_true_time_despite_one_wrong_clock_of_three() {
         for wrong in [0, UNIX - 5, UNIX + 5, 2 * UNIX] {
             assert_eq!(WallTime::from_majority(&mut [wrong, UNIX, UNIX], 3), Some(agreed(UNIX)));
             let two = WallTime::from_majority(&mut [wrong, UNIX], 3).unwrap();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_that_fall_to_1970_and_are_corrected_during_a_stop_add_no_downtime() {
+    fn wall_clock_correction_during_shutdown_is_not_counted_as_downtime() {
         let mut machine = KvMachine::blank();
         machine.set_clock(5000, true, Some(agreed(UNIX)));
         machine.set_clock(9000, true, Some(agreed(0)));
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_day_follows_neither_of_two_clocks_that_disagree() {
+    fn unix_time_estimate_is_unchanged_while_wall_clocks_disagree() {
         for wall in [WallTime { earliest: UNIX, latest: UNIX + 3_600_000 }, WallTime { earliest: 0, latest: UNIX }] {
             let mut machine = KvMachine::blank();
             machine.set_clock(5000, true, Some(agreed(UNIX - 4000)));
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_are_unusable_after_a_term_without_wall_clocks() {
+    fn shard_time_cannot_be_converted_after_a_term_without_wall_clock_readings() {
         let mut machine = KvMachine::blank();
         machine.set_clock(5000, true, Some(agreed(UNIX)));
         machine.set_clock(6000, true, None);

@@ -79,7 +79,7 @@ pub enum Command {
         epoch_version: u64,
         /// The shard's size and checksum when the proposer found it small enough to merge. The command is a no-op if
         /// they have changed.
-        sums: ShardStats,
+        stats: ShardStats,
     },
     /// Merge in the right neighbour, which has stopped serving requests, by taking over its keys.
     Absorb {

@@ -16,19 +16,19 @@ use crate::{
 /// coordinator has given up by then.
 const RETENTION_MILLIS: u64 = 10_000;
 /// The maximum number of bitmaps of committed transactions that a shard retains. Each bitmap records up to 64 commits.
-const BLOCKS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
+const BITMAPS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
 /// When a transaction commits, this many of the newest bitmaps of committed transactions are searched for the one that
 /// covers its id. A miss only wastes space on a duplicate bitmap.
-const BLOCKS_SEARCHED: Threshold<usize> = threshold!("commit-blocks-searched", 16);
+const BITMAPS_SEARCHED: Threshold<usize> = threshold!("commit-blocks-searched", 16);
 
 /// The transactions that a shard has recently committed, so that a coordinator can learn the outcome after a lost
 /// response.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecentCommits {
     /// The bitmaps of committed transactions, oldest first.
-    blocks: VecDeque<CommitBitmap>,
+    bitmaps: VecDeque<CommitBitmap>,
     /// The revision up to which commits may have been forgotten. All commits at later revisions are tracked.
-    floor: u64,
+    untracked_up_to: u64,
 }
 
 /// A bitmap of which of 64 consecutive transaction ids of one coordinator have committed.
@@ -61,37 +61,37 @@ fn bitmap_position(id: TxnId) -> (TxnId, u64) {
 impl RecentCommits {
     /// Creates an empty record, in which commits up to `revision` are unknown.
     pub fn since(revision: u64) -> RecentCommits {
-        RecentCommits { blocks: VecDeque::new(), floor: revision }
+        RecentCommits { bitmaps: VecDeque::new(), untracked_up_to: revision }
     }
 
     /// Records that commits up to `revision` may be missing from the record.
-    pub fn raise_floor(&mut self, revision: u64) {
-        self.floor = self.floor.max(revision);
+    pub fn mark_untracked_up_to(&mut self, revision: u64) {
+        self.untracked_up_to = self.untracked_up_to.max(revision);
     }
 
     pub fn add(&mut self, id: TxnId, revision: u64, time: u64) {
         let (first, bit) = bitmap_position(id);
-        if let Some(block) = self.blocks.iter_mut().rev().take(BLOCKS_SEARCHED.get()).find(|block| block.first == first)
+        if let Some(bitmap) = self.bitmaps.iter_mut().rev().take(BITMAPS_SEARCHED.get()).find(|bitmap| bitmap.first == first)
         {
-            *block = CommitBitmap { first, bits: block.bits | bit, revision, time };
+            *bitmap = CommitBitmap { first, bits: bitmap.bits | bit, revision, time };
             return;
         }
-        while let Some(oldest) = self.blocks.front()
-            && (self.blocks.len() >= BLOCKS_MAX.get() || time.saturating_sub(oldest.time) > RETENTION_MILLIS)
+        while let Some(oldest) = self.bitmaps.front()
+            && (self.bitmaps.len() >= BITMAPS_MAX.get() || time.saturating_sub(oldest.time) > RETENTION_MILLIS)
         {
-            self.raise_floor(oldest.revision);
-            self.blocks.pop_front();
+            self.mark_untracked_up_to(oldest.revision);
+            self.bitmaps.pop_front();
         }
-        self.blocks.push_back(CommitBitmap { first, bits: bit, revision, time });
-        self.blocks.shrink_to(4 * self.blocks.len());
+        self.bitmaps.push_back(CommitBitmap { first, bits: bit, revision, time });
+        self.bitmaps.shrink_to(4 * self.bitmaps.len());
     }
 
     /// Returns whether transaction `id` has committed, given that its commit would have left the shard at `revision` or
     /// later. Returns `None` if the record does not reach back that far.
     pub fn outcome(&self, id: TxnId, revision: u64) -> Option<bool> {
         let (first, bit) = bitmap_position(id);
-        let is_found = self.blocks.iter().rev().any(|block| block.first == first && block.bits & bit != 0);
-        (is_found || revision > self.floor).then_some(is_found)
+        let is_found = self.bitmaps.iter().rev().any(|bitmap| bitmap.first == first && bitmap.bits & bit != 0);
+        (is_found || revision > self.untracked_up_to).then_some(is_found)
     }
 }
 
@@ -111,7 +111,7 @@ mod tests {
         assert_eq!([1, 2].map(|number| commits.outcome(id(number), number)), [Some(false), Some(true)]);
         assert_eq!(commits.outcome(TxnId { incarnation: Incarnation(2), ..id(2) }, 2), Some(false));
         (100_000..200_000).for_each(|number| commits.add(id(number), number, 0));
-        assert_eq!((commits.outcome(id(2), 2), commits.blocks.len()), (None, BLOCKS_MAX.get()));
+        assert_eq!((commits.outcome(id(2), 2), commits.bitmaps.len()), (None, BITMAPS_MAX.get()));
         commits.add(id(300_000), 200_000, RETENTION_MILLIS + 1);
         assert_eq!([199_999, 200_000].map(|number| commits.outcome(id(number), number)), [None, Some(false)]);
     }

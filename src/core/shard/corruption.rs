@@ -47,24 +47,24 @@ impl KvMachine {
     /// Computes the stats of the rows in `range`, skipping those with a corrupt header. Only [`Self::discard_row`] can
     /// remove such a row, and it recomputes the stats.
     pub(crate) fn stats_of_readable_rows(range: &KeyRange, batch: &Batch) -> Result<ShardStats, EngineError> {
-        let mut sums = ShardStats::default();
+        let mut stats = ShardStats::default();
         for row in batch.scan_previews(Table::Data, &range.start, &range.end)? {
-            match row.and_then(|(key, glimpse)| RowHeader::new(&key, glimpse, || batch.get(Table::Data, &key))) {
-                Ok(head) => sums = sums.plus(head.stats),
+            match row.and_then(|(key, preview)| RowHeader::new(&key, preview, || batch.get(Table::Data, &key))) {
+                Ok(header) => stats = stats.plus(header.stats),
                 Err(EngineError::CorruptValue(_)) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(sums)
+        Ok(stats)
     }
 }
 
 /// Returns the version of a corrupt value, from the first bytes of the row that the B-tree keeps. Returns `None` if the
 /// row's header is longer than those bytes. A plain write then cannot replace the value, since it would have to read
 /// the header.
-pub fn readable_version(damaged: &CorruptValue) -> Option<u64> {
-    let outline = damaged.visible_summary();
-    let (row, _) = Row::decode_header(&outline.prefix[..outline.prefix.len().min(outline.bytes)]).ok()?;
+pub fn readable_version(corrupt: &CorruptValue) -> Option<u64> {
+    let summary = corrupt.visible_summary();
+    let (row, _) = Row::decode_header(&summary.prefix[..summary.prefix.len().min(summary.bytes)]).ok()?;
     Some(row.content?.version)
 }
 
@@ -79,5 +79,5 @@ pub fn rebuild_with_header(view: &View, key: &[u8], hash: u64, start: &[u8]) -> 
 
 /// Returns the header of the row that begins with `start`, or an empty slice if the header is longer than `start`.
 pub fn row_header_bytes(start: &[u8]) -> &[u8] {
-    &start[..Row::decode_header(start).map_or(0, |(_, head_bytes)| head_bytes)]
+    &start[..Row::decode_header(start).map_or(0, |(_, header_bytes)| header_bytes)]
 }

@@ -60,8 +60,8 @@ impl KvMachine {
         row.map_or(Ok(()), |row| self.sweep_row(Bytes::copy_from_slice(key), row, batch))
     }
 
-    fn sweep_row(&mut self, key: Bytes, glimpse: RowPreview, batch: &mut Batch) -> Result<(), EngineError> {
-        let RowHeader { row, stats, bytes } = RowHeader::new(&key, glimpse, || batch.get(Table::Data, &key))?;
+    fn sweep_row(&mut self, key: Bytes, preview: RowPreview, batch: &mut Batch) -> Result<(), EngineError> {
+        let RowHeader { row, stats, bytes } = RowHeader::new(&key, preview, || batch.get(Table::Data, &key))?;
         self.bytes_read += bytes as u64;
         if let Some(revision) = self.deleted_at(&key, &row) {
             self.removals.add(&key, revision);
@@ -114,7 +114,7 @@ impl KvMachine {
         (rows_max, bytes_max): (Threshold<usize>, usize),
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let Some(RangeTombstone { range, .. }) = self.range_state.as_ref().and_then(|tail| tail.tombstones.last())
+        let Some(RangeTombstone { range, .. }) = self.range_state.as_ref().and_then(|state| state.tombstones.last())
         else {
             return Ok(());
         };

@@ -32,7 +32,7 @@ enum LoggedCommand<'a> {
     PinnedSplit { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: ShardStats },
     DeleteRange { epoch_version: u64, range: Cow<'a, KeyRange> },
     Sweep,
-    Freeze { epoch_version: u64, sums: ShardStats },
+    Freeze { epoch_version: u64, stats: ShardStats },
     ConfirmMerge { epoch_version: u64 },
     Pin { epoch_version: u64 },
     RaiseGeneration { epoch_version: u64, generation: u64 },
@@ -76,7 +76,7 @@ impl LoggedCommand<'_> {
             Command::RaiseGeneration { epoch_version, generation } => {
                 LoggedCommand::RaiseGeneration { epoch_version, generation }
             }
-            Command::Freeze { epoch_version, sums } => LoggedCommand::Freeze { epoch_version, sums },
+            Command::Freeze { epoch_version, stats } => LoggedCommand::Freeze { epoch_version, stats },
             Command::Absorb { ref right, time } => LoggedCommand::Absorb { right: Borrowed(right), time },
             Command::ConfirmMerge { epoch_version } => LoggedCommand::ConfirmMerge { epoch_version },
             Command::Expire { epoch_version, time, ref keys } => {
@@ -128,7 +128,7 @@ impl LoggedCommand<'_> {
             LoggedCommand::RaiseGeneration { epoch_version, generation } => {
                 Command::RaiseGeneration { epoch_version, generation }
             }
-            LoggedCommand::Freeze { epoch_version, sums } => Command::Freeze { epoch_version, sums },
+            LoggedCommand::Freeze { epoch_version, stats } => Command::Freeze { epoch_version, stats },
             LoggedCommand::Absorb { right, time } => Command::Absorb { right: right.into_owned(), time },
             LoggedCommand::ConfirmMerge { epoch_version } => Command::ConfirmMerge { epoch_version },
             LoggedCommand::Expire { epoch_version, time, keys } => {

@@ -59,7 +59,7 @@ pub struct ShardView<'a> {
     machine: OnceCell<Result<Option<(u64, KvMachine)>, EngineError>>,
     /// The applied index and the replica's in-memory state machine, if the caller passed them in to avoid loading them
     /// from the view. Takes precedence over `machine`.
-    supplied_machine: Option<(u64, &'a KvMachine)>,
+    preloaded_machine: Option<(u64, &'a KvMachine)>,
     /// Whether a raft snapshot is replacing the replica's rows in this view. Loaded on first use.
     pub(crate) is_installing: OnceCell<bool>,
 }
@@ -67,7 +67,7 @@ pub struct ShardView<'a> {
 impl<'a> ShardView<'a> {
     /// Creates a reader for `shard` in `view`.
     pub fn new(view: &View, shard: ShardId) -> ShardView<'_> {
-        ShardView { view, shard, machine: OnceCell::new(), supplied_machine: None, is_installing: OnceCell::new() }
+        ShardView { view, shard, machine: OnceCell::new(), preloaded_machine: None, is_installing: OnceCell::new() }
     }
 
     /// Returns a copy of this view that uses the caller's `machine` instead of loading it. The machine must be at the
@@ -75,7 +75,7 @@ impl<'a> ShardView<'a> {
     pub(crate) fn with_machine(&self, applied: u64, machine: &'a KvMachine) -> Result<ShardView<'a>, EngineError> {
         let is_installing = self.is_installing()?.into();
         Ok(ShardView {
-            supplied_machine: Some((applied, machine)),
+            preloaded_machine: Some((applied, machine)),
             is_installing,
             ..ShardView::new(self.view, self.shard)
         })
@@ -121,8 +121,8 @@ impl<'a> ShardView<'a> {
     }
 
     fn machine(&self) -> Result<Option<(u64, &KvMachine)>, EngineError> {
-        if self.supplied_machine.is_some() {
-            return Ok(self.supplied_machine);
+        if self.preloaded_machine.is_some() {
+            return Ok(self.preloaded_machine);
         }
         let machine = self.machine.get_or_init(|| {
             let row = ApplyState::read(self.view, self.shard)?.filter(ApplyState::is_initialised);
@@ -193,9 +193,9 @@ impl<'a> ShardView<'a> {
             };
             return self.scan_rows(range, order, bytes_max, rows, take);
         }
-        let without_value = |(key, head): (_, RowHeader)| (key, head.row, head.bytes);
+        let without_value = |(key, header): (_, RowHeader)| (key, header.row, header.bytes);
         let rows = |start: &[u8], end: &[u8]| {
-            Ok(RowHeader::scan_in(order, self.view, start, end)?.map(|head| head.map(without_value)))
+            Ok(RowHeader::scan_in(order, self.view, start, end)?.map(|header| header.map(without_value)))
         };
         self.scan_rows(range, order, bytes_max, rows, take)
     }
@@ -210,12 +210,12 @@ impl<'a> ShardView<'a> {
         let mut count = 0;
         let mut bytes = 0;
         let last_bytes = Cell::new(0);
-        let without_value = |(key, head): (_, RowHeader)| {
-            last_bytes.set(head.bytes);
-            (key, head.row, head.bytes)
+        let without_value = |(key, header): (_, RowHeader)| {
+            last_bytes.set(header.bytes);
+            (key, header.row, header.bytes)
         };
         let rows =
-            |start: &[u8], end: &[u8]| Ok(RowHeader::scan(self.view, start, end)?.map(|head| head.map(without_value)));
+            |start: &[u8], end: &[u8]| Ok(RowHeader::scan(self.view, start, end)?.map(|header| header.map(without_value)));
         let scanned = self.scan_rows(range, Order::Ascending, bytes_max, rows, |key, _| {
             if count == rows_max {
                 return false;
@@ -240,7 +240,7 @@ impl<'a> ShardView<'a> {
         let mut keys = Vec::new();
         for key in flagged.keys {
             if RowHeader::read(self.view, &key)?
-                .is_some_and(|head| head.row.writer().is_some() && !head.row.is_private(&key))
+                .is_some_and(|header| header.row.writer().is_some() && !header.row.is_private(&key))
             {
                 keys.push(key.into());
             }
@@ -264,14 +264,14 @@ impl<'a> ShardView<'a> {
         let ends_here = !range.end.is_empty() && (own.end.is_empty() || range.end <= own.end);
         let end = if ends_here { &range.end } else { &own.end };
         let shard_end = Bytes::from(own.end.clone());
-        let is_over = ends_here || own.end.is_empty();
-        if order == Order::Descending && !is_over {
+        let is_last_shard = ends_here || own.end.is_empty();
+        if order == Order::Descending && !is_last_shard {
             return Ok(Ok((None, shard_end)));
         }
         let mut last = None::<Bytes>;
         let mut stop = None;
         let mut bytes = 0;
-        let mut claimed = read_trace::has_listener().then(Vec::new);
+        let mut traced = read_trace::has_listener().then(Vec::new);
         let mut gaps = self.view.gap_finder(order, [&range.start, end]);
         let mut parts = self.view.ranges_outside_gaps(order, [&range.start, end]);
         let mut rows = None::<I>;
@@ -299,8 +299,8 @@ impl<'a> ShardView<'a> {
             // Rows without a value also count towards the limit, so that a page ends even in a long run of them.
             let length = key.len() + row.content.as_ref().map_or(stored_bytes, |content| content.value.len());
             let is_deleted = row.content.is_none() && !row.writes.is_empty();
-            if let Some(claimed) = &mut claimed {
-                claimed.push((key.clone(), guarded.state()));
+            if let Some(traced) = &mut traced {
+                traced.push((key.clone(), guarded.state()));
             }
             if !row.is_private(&key) && (bytes > 0 && bytes + length > bytes_max || !take(&key, guarded)) {
                 stop = Some(order.position_of(key));
@@ -317,9 +317,9 @@ impl<'a> ShardView<'a> {
                 (Some(stop), Order::Descending) => read.start = stop.to_vec(),
                 (None, _) => {}
             }
-            ReadTrace::Read(self.as_of(machine), read, claimed.unwrap_or_default())
+            ReadTrace::Read(self.as_of(machine), read, traced.unwrap_or_default())
         });
-        Ok(Ok((stop.or_else(|| (!is_over).then(|| shard_end.clone())), shard_end)))
+        Ok(Ok((stop.or_else(|| (!is_last_shard).then(|| shard_end.clone())), shard_end)))
     }
 }
 
@@ -406,8 +406,8 @@ impl GuardedRow {
 
     /// Returns the key's state for a linearizable read: a get, a scan or a watch's list.
     #[inline]
-    pub fn current(self, since: ReadStart) -> CurrentValue {
-        let expired = self.expiry_before(since.expiry_cutoff);
+    pub fn current(self, start_of_read: ReadStart) -> CurrentValue {
+        let expired = self.expiry_before(start_of_read.expiry_cutoff);
         let Row { content, lock, .. } = self.row;
         let Some(lock) = lock else {
             return match expired {
@@ -419,7 +419,7 @@ impl GuardedRow {
         planted!(ReadPastHold, let may_write = false);
         // A lock that was taken before the read began blocks the read, since its transaction may already have been
         // acknowledged. A lock that was taken later does not.
-        let is_later = since.waited_for.is_some_and(|id| id != lock.owner.id);
+        let is_later = start_of_read.waited_for.is_some_and(|id| id != lock.owner.id);
         probe!(Ttls, is_later && may_write, "a read passes a hold that began during it");
         // An expired key cannot be removed while it is locked, even by a read lock, so the read must wait for the
         // release.
@@ -437,9 +437,9 @@ impl GuardedRow {
     /// read can return the value either. A locked value is kept, since its transaction may renew the TTL.
     pub fn pinned(self) -> PinnedValue {
         let overdue = self.logged_time.saturating_sub(EXPIRY_GRACE_MILLIS);
-        let is_gone = self.row.lock.is_none() && self.expiry_before(overdue).is_some();
+        let is_overdue = self.row.lock.is_none() && self.expiry_before(overdue).is_some();
         let writer = self.row.writer().map(|(owner, version)| (owner.clone(), version));
-        PinnedValue { content: self.row.content.filter(|_| !is_gone), writer }
+        PinnedValue { content: self.row.content.filter(|_| !is_overdue), writer }
     }
 
     /// Returns the key's state for a transaction that reads without locks, and falls back to locking if a key is
@@ -450,16 +450,16 @@ impl GuardedRow {
         needs_value: bool,
         (time, overdue): (u64, u64),
         revision: u64,
-        removed: u64,
+        last_removal: u64,
     ) -> ObservedKey {
-        let is_over = self.expiry_before(overdue).is_some();
-        let is_in_doubt = is_over || self.row.writer().is_some();
-        planted!(LookPastHold, let is_in_doubt = is_over);
+        let is_overdue = self.expiry_before(overdue).is_some();
+        let is_in_doubt = is_overdue || self.row.writer().is_some();
+        planted!(LookPastHold, let is_in_doubt = is_overdue);
         ObservedKey {
             found: self.row.content.as_ref().map(|content| content.to_read_result(time, needs_value)),
             expires_at_ms: self.row.unix_expiry(),
             revision,
-            last_removal: removed.max(self.deleted_at),
+            last_removal: last_removal.max(self.deleted_at),
             is_in_doubt,
             unix_time: None,
         }

@@ -28,29 +28,29 @@ impl RowHeader {
     #[inline]
     pub(super) fn new(
         key: &[u8],
-        glimpse: RowPreview,
-        whole: impl FnOnce() -> Result<Option<Bytes>, EngineError>,
+        preview: RowPreview,
+        read_whole_row: impl FnOnce() -> Result<Option<Bytes>, EngineError>,
     ) -> Result<RowHeader, EngineError> {
-        let row = match glimpse {
+        let row = match preview {
             RowPreview::Whole(row) => row,
             RowPreview::Summary(ValueSummary { prefix, bytes, hash }) => {
                 match Row::decode_header(&prefix[..prefix.len().min(bytes)]) {
-                    Ok((row, head_bytes)) => {
-                        planted!(CountHeadOfLong, let head_bytes = 0);
-                        let stats = ShardStats { bytes: (key.len() + bytes - head_bytes) as u64, checksum: hash };
+                    Ok((row, header_bytes)) => {
+                        planted!(CountHeadOfLong, let header_bytes = 0);
+                        let stats = ShardStats { bytes: (key.len() + bytes - header_bytes) as u64, checksum: hash };
                         return Ok(RowHeader { row, stats, bytes });
                     }
                     Err(_) => {
                         probe!(Writes, "a long value is read for the rest of its head");
-                        whole()?.expect("the same state has shown the row")
+                        read_whole_row()?.expect("the same state has shown the row")
                     }
                 }
             }
         };
-        let (head, head_bytes) = Row::decode_header(&row)?;
+        let (header, header_bytes) = Row::decode_header(&row)?;
         Ok(RowHeader {
-            row: head,
-            stats: ShardStats::from_row_and_value_len(key, &row, row.len() - head_bytes),
+            row: header,
+            stats: ShardStats::from_row_and_value_len(key, &row, row.len() - header_bytes),
             bytes: row.len(),
         })
     }
@@ -85,8 +85,8 @@ impl RowHeader {
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, RowHeader), EngineError>> + use<'a>, EngineError> {
         Ok(view.scan_previews_in(order, Table::Data, start, end)?.map(|row| {
-            let (key, glimpse) = row?;
-            RowHeader::new(&key, glimpse, || view.get(Table::Data, &key)).map(|head| (key, head))
+            let (key, preview) = row?;
+            RowHeader::new(&key, preview, || view.get(Table::Data, &key)).map(|header| (key, header))
         }))
     }
 }

@@ -310,15 +310,15 @@ impl KvMachine {
     ) -> Result<(Row, ShardStats), EngineError> {
         if !needs_value {
             self.sweep_key(key, batch)?;
-            let Some(glimpse) = batch.get_preview(Table::Data, key)? else { return Ok(Default::default()) };
-            let RowHeader { row, stats, bytes } = RowHeader::new(key, glimpse, || batch.get(Table::Data, key))?;
+            let Some(preview) = batch.get_preview(Table::Data, key)? else { return Ok(Default::default()) };
+            let RowHeader { row, stats, bytes } = RowHeader::new(key, preview, || batch.get(Table::Data, key))?;
             self.bytes_read += bytes as u64;
             return Ok((row, stats));
         }
         let Some(bytes) = self.read_row(key, batch)? else { return Ok(Default::default()) };
         let row = Row::decode(&bytes)?;
-        let sums = ShardStats::from_decoded_row(key, &bytes, &row);
-        Ok((row, sums))
+        let stats = ShardStats::from_decoded_row(key, &bytes, &row);
+        Ok((row, stats))
     }
 
     /// Writes or removes the row of `key`, and updates the shard stats. Returns the size and checksum of the new row.
@@ -335,13 +335,13 @@ impl KvMachine {
         if new.content.as_ref().map(|content| content.version) != old.state.version && cause != ChangeCause::Sweep {
             self.emit_watch_event(&key, new.content.as_ref().zip(bytes.as_ref()), cause);
         }
-        let sums =
+        let stats =
             bytes.as_ref().map_or_else(ShardStats::default, |bytes| ShardStats::from_decoded_row(&key, bytes, new));
         let value_bytes = new.content.as_ref().map_or(0, |content| content.value.len());
         let written = new.content.as_ref().filter(|content| Some(content.version) != old.state.version);
         let value_hash = written.filter(|_| probe::is_listening()).map(|content| xxh3_64(&content.value));
-        let new = RowSummary::with_stats(sums, new.content.as_ref());
-        self.update_stats(&key, |sums| sums.minus(old.stats).plus(new.stats));
+        let new = RowSummary::with_stats(stats, new.content.as_ref());
+        self.update_stats(&key, |stats| stats.minus(old.stats).plus(new.stats));
         match bytes {
             // Tell the engine that the row did not exist before. A transaction's primary lock is usually removed before
             // the next flush, and the engine then need not write the row or its deletion.

@@ -46,7 +46,7 @@ impl Machine for KvMachine {
             }
             Command::SetClock { time, ends_outage, wall } => Ok(self.set_clock(time, ends_outage, wall)),
             Command::SweepTombstones => self.sweep(batch),
-            Command::Freeze { epoch_version, sums } => Ok(self.freeze(epoch_version, sums)),
+            Command::Freeze { epoch_version, stats } => Ok(self.freeze(epoch_version, stats)),
             Command::Absorb { right, time } => self.absorb(*right, time, batch),
             Command::ConfirmMerge { epoch_version } => Ok(self.confirm_merge(epoch_version)),
         }
@@ -99,7 +99,7 @@ impl Machine for KvMachine {
 
     fn row_access(command: &Command) -> RowAccess {
         match command {
-            Command::Write(write, _) => row_use(write),
+            Command::Write(write, _) => row_access_of_write(write),
             // These commands may rewrite whole rows. For example, dropping an expired write id from a row's header
             // rewrites the unchanged value too.
             Command::Expire { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => RowAccess::Copies,
@@ -166,7 +166,7 @@ impl Machine for KvMachine {
     }
 }
 
-fn row_use(write: &Write) -> RowAccess {
+fn row_access_of_write(write: &Write) -> RowAccess {
     match (write.id.filter(|id| id.is_kept_in_row()), write.when, &write.edit) {
         (Some(_), When::Always, _) => RowAccess::Reads,
         // Storing the write id rewrites the whole row, even if the condition fails and the value is unchanged.

@@ -16,14 +16,14 @@ impl KvMachine {
     }
 
     pub(super) fn remove_peer(&mut self, conf_ver: u64, replica: ReplicaId) -> Reply {
-        let Some(gone) = self.shard.peer(replica).copied().filter(|peer| self.can_remove(peer)) else {
+        let Some(removed) = self.shard.peer(replica).copied().filter(|peer| self.can_remove(peer)) else {
             return Reply::StaleEpoch(self.shard.clone());
         };
         if conf_ver != self.shard.epoch.conf_ver {
             return Reply::StaleEpoch(self.shard.clone());
         }
         self.shard.peers.retain(|peer| peer.replica != replica);
-        self.finish_membership_change(Some(gone))
+        self.finish_membership_change(Some(removed))
     }
 
     fn finish_membership_change(&mut self, removed: Option<Peer>) -> Reply {

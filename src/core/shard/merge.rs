@@ -21,20 +21,20 @@ impl KvMachine {
     /// match its range and checksums.
     pub(crate) fn from_frozen(frozen: &FrozenShard) -> Option<KvMachine> {
         let machine = KvMachine::decode(&frozen.machine).ok()?;
-        let sums = frozen
+        let stats = frozen
             .rows
             .iter()
-            .fold(ShardStats::default(), |sums, (key, row)| sums.plus(ShardStats::from_row(key, row)));
-        let are_own = frozen.rows.iter().all(|(key, _)| machine.shard.range.contains(key));
+            .fold(ShardStats::default(), |stats, (key, row)| stats.plus(ShardStats::from_row(key, row)));
+        let are_in_range = frozen.rows.iter().all(|(key, _)| machine.shard.range.contains(key));
         let has_sessions = machine.sessions.matches_table(&machine.packed_sessions);
         let has_replays = machine.replays.matches_table(&machine.packed_replays);
-        (machine.is_frozen() && are_own && has_sessions && has_replays && sums == machine.stats).then_some(machine)
+        (machine.is_frozen() && are_in_range && has_sessions && has_replays && stats == machine.stats).then_some(machine)
     }
 
     /// Applies `Freeze`, the first step of a merge. The command is a no-op if the rows have changed since the proposer
     /// measured them, because the merge must carry all of them in one log entry.
-    pub(super) fn freeze(&mut self, epoch_version: u64, sums: ShardStats) -> Reply {
-        let is_same = sums == self.stats;
+    pub(super) fn freeze(&mut self, epoch_version: u64, stats: ShardStats) -> Reply {
+        let is_same = stats == self.stats;
         planted!(FreezeAnyRows, let is_same = true);
         if epoch_version != self.shard.epoch.version || !is_same || self.has_deleted_ranges() {
             return Reply::StaleEpoch(self.shard.clone());
@@ -50,7 +50,7 @@ impl KvMachine {
     pub(crate) fn has_absorbed(&self, right: &Shard) -> bool {
         // A right neighbour with the same start key but a higher id must have been split off after the merge.
         let is_split_again = self.shard.range.end == right.range.start
-            && self.range_state.as_ref().is_some_and(|tail| tail.right_neighbour > right.id);
+            && self.range_state.as_ref().is_some_and(|state| state.right_neighbour > right.id);
         planted!(IgnoreNext, let is_split_again = false);
         self.shard.epoch.version > right.epoch.version
             && (self.shard.range.contains(&right.range.start) || is_split_again)
@@ -100,12 +100,12 @@ impl KvMachine {
         planted!(MergeLosesRevision, self.revision = before.0);
         planted!(MergeLosesFence, self.txn_fence = before.1);
         (self.removals, self.prepared_split) = (RecentRemovals::since(self.revision), None);
-        self.commits.raise_floor(right.revision);
-        let tail = self.range_state_mut();
-        tail.has_unconfirmed_merge = true;
-        planted!(MergeKeepsNext, keep next = tail.right_neighbour);
-        tail.right_neighbour = right.range_state.as_ref().map(|tail| tail.right_neighbour).unwrap_or_default();
-        planted!(MergeKeepsNext, tail.right_neighbour = next);
+        self.commits.mark_untracked_up_to(right.revision);
+        let state = self.range_state_mut();
+        state.has_unconfirmed_merge = true;
+        planted!(MergeKeepsNext, keep next = state.right_neighbour);
+        state.right_neighbour = right.range_state.as_ref().map(|state| state.right_neighbour).unwrap_or_default();
+        planted!(MergeKeepsNext, state.right_neighbour = next);
         self.stats = self.stats.plus(right.stats);
         self.absorb_clock(&right);
         let old_service_time = right.service_time();

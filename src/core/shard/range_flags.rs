@@ -10,23 +10,23 @@ impl KvMachine {
 
     /// Returns whether the shard has stopped serving requests, and waits to be merged into its left neighbour.
     pub fn is_frozen(&self) -> bool {
-        self.range_state.as_ref().is_some_and(|tail| tail.is_frozen)
+        self.range_state.as_ref().is_some_and(|state| state.is_frozen)
     }
 
     /// Returns whether some member may not have applied the last merge yet. The shard cannot split until all have.
     pub fn has_unconfirmed_merge(&self) -> bool {
-        self.range_state.as_ref().is_some_and(|tail| tail.has_unconfirmed_merge)
+        self.range_state.as_ref().is_some_and(|state| state.has_unconfirmed_merge)
     }
 
     /// Returns whether an administrator created the boundary at the shard's start key. Automatic merges never remove
     /// such a boundary.
     pub fn is_pinned(&self) -> bool {
-        self.range_state.as_ref().is_some_and(|tail| tail.is_pinned)
+        self.range_state.as_ref().is_some_and(|state| state.is_pinned)
     }
 
     /// Returns whether the shard has range tombstones whose rows are not physically removed yet.
     pub fn has_deleted_ranges(&self) -> bool {
-        self.range_state.as_ref().is_some_and(|tail| !tail.tombstones.is_empty())
+        self.range_state.as_ref().is_some_and(|state| !state.tombstones.is_empty())
     }
 
     /// Returns whether the shard's leader still has to finish a merge or a range deletion.
@@ -46,12 +46,12 @@ impl KvMachine {
     pub(crate) fn with_range_state_from(self, source: &KvMachine) -> KvMachine {
         let own = &self.shard.range;
         let old = &source.shard.range;
-        let tail = source.range_state.as_ref().map(|tail| RangeState {
-            is_frozen: tail.is_frozen && own == old,
-            is_pinned: tail.is_pinned && own.start == old.start,
-            right_neighbour: if own.end == old.end { tail.right_neighbour } else { ShardId::default() },
-            ..tail.for_subrange(own)
+        let state = source.range_state.as_ref().map(|state| RangeState {
+            is_frozen: state.is_frozen && own == old,
+            is_pinned: state.is_pinned && own.start == old.start,
+            right_neighbour: if own.end == old.end { state.right_neighbour } else { ShardId::default() },
+            ..state.for_subrange(own)
         });
-        KvMachine { range_state: tail.map(Box::new), ..self }
+        KvMachine { range_state: state.map(Box::new), ..self }
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{
     KvMachine, VersionedValue,
     guard::{CurrentValue, NotOwned, ReadStart, ShardView},
-    txn::ROW_BYTES_MAX,
+    txn::READ_BYTES_PER_COMMAND_MAX,
 };
 use crate::{
     engine::EngineError,
@@ -65,18 +65,18 @@ pub(crate) fn read_for_txn(
     newest: &KvMachine,
     (time, overdue): (u64, u64),
 ) -> Result<Result<Vec<ObservedKey>, ReadObstacle>, EngineError> {
-    let mut seen = Vec::with_capacity(keys.len());
+    let mut observed = Vec::with_capacity(keys.len());
     let mut bytes = 0;
     for (key, needs_value) in keys {
         let Some(machine) = shard.machine_serving(key)? else { break };
         let Ok(row) = shard.row(key)? else { break };
-        seen.push(row.for_txn_read(*needs_value, (time, overdue), machine.revision, newest.last_removal_revision(key)));
+        observed.push(row.for_txn_read(*needs_value, (time, overdue), machine.revision, newest.last_removal_revision(key)));
         bytes += row.value_bytes() as u64;
-        if bytes >= ROW_BYTES_MAX.get() {
+        if bytes >= READ_BYTES_PER_COMMAND_MAX.get() {
             break;
         }
     }
-    Ok(if seen.is_empty() { Err(ReadObstacle::NotOwned) } else { Ok(seen) })
+    Ok(if observed.is_empty() { Err(ReadObstacle::NotOwned) } else { Ok(observed) })
 }
 
 /// Reads a page of about `bytes_max` bytes for an export, starting at `from`. `on_expiry` is called with the page index
@@ -121,7 +121,7 @@ pub(crate) fn scan(
             .map_err(|_| ReadObstacle::NotOwned));
     }
     let machine = shard.machine_serving(&range.start)?;
-    let shown = |content: VersionedValue| match machine {
+    let convert = |content: VersionedValue| match machine {
         Some(machine) if detail == ScanDetail::Timed => {
             let time = time.max(machine.time());
             let Found { value, millis_left, .. } = content.to_read_result(time, true);
@@ -129,7 +129,7 @@ pub(crate) fn scan(
         }
         _ => content.value,
     };
-    let page = current_page(shard, range, order, limits, since, detail, shown)?;
+    let page = current_page(shard, range, order, limits, since, detail, convert)?;
     let revision = machine.map(|machine| machine.revision);
     Ok(page.map(|(page, lock)| {
         planted!(EndAtEmptyPage if page.rows.is_empty(), let page = {
@@ -217,21 +217,21 @@ fn current_page<T>(
     (rows_max, bytes_max): (usize, usize),
     since: ReadStart,
     detail: ScanDetail,
-    shown: impl Fn(VersionedValue) -> T,
+    convert: impl Fn(VersionedValue) -> T,
 ) -> Result<Result<PageAndLock<T>, ReadObstacle>, EngineError> {
     let mut rows = Vec::new();
     let mut obstacle = None;
-    let mut passed = None;
+    let mut key_past_lock = None;
     let mut lock = None;
     let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
-        if passed.is_some() || rows.len() >= rows_max {
+        if key_past_lock.is_some() || rows.len() >= rows_max {
             return false;
         }
         let is_first = || order.begins_with(range, key);
         let content = match row.current(ReadStart { waited_for: since.waited_for.filter(|_| is_first()), ..since }) {
             CurrentValue::Free(content) => content,
             CurrentValue::BeforeLock(content) => {
-                passed = Some(key.clone());
+                key_past_lock = Some(key.clone());
                 lock = Some(LockStop::ReadPastLock);
                 content
             }
@@ -248,7 +248,7 @@ fn current_page<T>(
                 return false;
             }
         };
-        rows.extend(content.map(|content| (key.clone(), shown(content))));
+        rows.extend(content.map(|content| (key.clone(), convert(content))));
         true
     })?;
     let Ok((next, end)) = scanned else { return Ok(Err(ReadObstacle::NotOwned)) };
@@ -259,7 +259,7 @@ fn current_page<T>(
         // may be older than the rest of the view. Always set `next` then. Without it, the page would claim to be an
         // atomic read of the whole range, although it combines that old value with later deletions of other keys.
         None => {
-            let next = next.or_else(|| passed.map(|key| position_after_only_row(key, range, order)));
+            let next = next.or_else(|| key_past_lock.map(|key| position_after_only_row(key, range, order)));
             Ok((Page { rows, next, end }, lock))
         }
     })
@@ -292,7 +292,7 @@ fn position_after_only_row(key: Bytes, KeyRange { start, end }: &KeyRange, order
     match start.iter().position(|byte| *byte < u8::MAX) {
         _ if order == Order::Descending => key,
         _ if !end.is_empty() => end.clone().into(),
-        Some(place) => [&start[..place], &[start[place] + 1]].concat().into(),
+        Some(index) => [&start[..index], &[start[index] + 1]].concat().into(),
         None => [start, &[0][..]].concat().into(),
     }
 }

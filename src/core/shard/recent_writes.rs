@@ -65,8 +65,8 @@ impl RecentWrites {
         self.0.last().map(|write| write.expires_at)
     }
 
-    pub(super) fn map_expiries(&mut self, moved: impl Fn(u64) -> u64) {
-        self.0.iter_mut().for_each(|write| write.expires_at = moved(write.expires_at));
+    pub(super) fn map_expiries(&mut self, convert: impl Fn(u64) -> u64) {
+        self.0.iter_mut().for_each(|write| write.expires_at = convert(write.expires_at));
     }
 
     /// Drops the entries that have expired at `time`.
@@ -81,7 +81,7 @@ impl RecentWrites {
         // last.
         planted!(ForgetWriteIds, return None);
         self.unexpired(time).rev().find_map(|entry| match entry.write {
-            RecentWrite::Id(known, judged) if known.is_same_write(id) => Some((known, judged)),
+            RecentWrite::Id(known, result) if known.is_same_write(id) => Some((known, result)),
             _ => None,
         })
     }
@@ -104,8 +104,8 @@ impl RecentWrites {
 
     /// Returns for how many more milliseconds the key's overflow rows of the kind `selector` may hold unexpired write
     /// ids, or `None` if they hold none at `time`.
-    pub(super) fn spill_millis_left(&self, by: BucketSelector, time: u64) -> Option<u64> {
-        self.unexpired(time).rfind(|entry| entry.spill_marker() == Some(by)).map(|mark| mark.expires_at - time + 1)
+    pub(super) fn spill_millis_left(&self, selector: BucketSelector, time: u64) -> Option<u64> {
+        self.unexpired(time).rfind(|entry| entry.spill_marker() == Some(selector)).map(|marker| marker.expires_at - time + 1)
     }
 
     /// Returns whether the key may have write ids in buckets (overflow rows), besides those in its own row.
@@ -115,14 +115,14 @@ impl RecentWrites {
 
     /// Records that the write `id` was stored in one of the key's buckets (overflow rows) at `time`, so that retries
     /// search there too.
-    pub fn mark_spill(&mut self, id: WriteId, judged: ConditionResult, time: u64) {
-        let by = BucketSelector::for_id(id);
-        self.0.retain(|entry| entry.spill_marker() != Some(by));
-        let mark = match by {
+    pub fn mark_spill(&mut self, id: WriteId, result: ConditionResult, time: u64) {
+        let selector = BucketSelector::for_id(id);
+        self.0.retain(|entry| entry.spill_marker() != Some(selector));
+        let marker = match selector {
             BucketSelector::Hash => RecentWrite::Spill,
-            BucketSelector::Name => RecentWrite::Id(id.spilling(true), judged),
+            BucketSelector::Name => RecentWrite::Id(id.spilling(true), result),
         };
-        self.push(mark, time);
+        self.push(marker, time);
     }
 
     fn unexpired(&self, time: u64) -> impl DoubleEndedIterator<Item = &Entry> {
@@ -130,8 +130,8 @@ impl RecentWrites {
     }
 
     /// Records the id and result of a write that is applied at `time`.
-    pub fn add(&mut self, id: WriteId, judged: ConditionResult, time: u64) {
-        self.push(RecentWrite::Id(id.spilling(false), judged), time);
+    pub fn add(&mut self, id: WriteId, result: ConditionResult, time: u64) {
+        self.push(RecentWrite::Id(id.spilling(false), result), time);
     }
 
     fn push(&mut self, write: RecentWrite, time: u64) {
@@ -148,16 +148,16 @@ mod tests {
     fn write_id_is_kept_for_ten_minutes_and_never_evicted() {
         let mut writes = RecentWrites::default();
         let id = |number: usize| Write::plain("key".into(), Edit::Remove).once(&number.to_be_bytes()).id.unwrap();
-        let judged = |version| ConditionResult { is_done: true, version: Some(version) };
-        (0..WRITES_MAX).for_each(|number| writes.add(id(number), judged(number as u64), number as u64));
+        let result = |version| ConditionResult { is_done: true, version: Some(version) };
+        (0..WRITES_MAX).for_each(|number| writes.add(id(number), result(number as u64), number as u64));
         assert_eq!(writes.millis_until_room(300), Some(RETENTION_MILLIS - 299));
-        assert_eq!(writes.find(id(7), 0), Some((id(7), judged(7))));
+        assert_eq!(writes.find(id(7), 0), Some((id(7), result(7))));
         assert_eq!(
             (writes.find(id(6), RETENTION_MILLIS + 7), writes.millis_until_room(RETENTION_MILLIS + 1)),
             (None, None)
         );
         writes.remove_expired(RETENTION_MILLIS + 7);
-        assert_eq!((writes.find(id(6), 0), writes.find(id(7), 0)), (None, Some((id(7), judged(7)))));
+        assert_eq!((writes.find(id(6), 0), writes.find(id(7), 0)), (None, Some((id(7), result(7)))));
         writes.remove_expired(writes.last_expiry().unwrap() + 1);
         assert!(writes.is_empty());
     }

@@ -20,7 +20,7 @@ pub(super) struct RecentRemovals {
     /// rows are physically removed.
     entries: VecDeque<(u64, u64)>,
     /// The revision up to which removals may have been forgotten. All removals at later revisions are tracked.
-    floor: u64,
+    untracked_up_to: u64,
 }
 
 /// Always equal, so that comparing two state machines considers only their replicated state.
@@ -35,14 +35,14 @@ impl Eq for RecentRemovals {}
 impl RecentRemovals {
     /// Creates an empty record, in which removals up to `revision` are unknown.
     pub fn since(revision: u64) -> RecentRemovals {
-        RecentRemovals { entries: VecDeque::new(), floor: revision }
+        RecentRemovals { entries: VecDeque::new(), untracked_up_to: revision }
     }
 
     pub fn add(&mut self, key: &[u8], revision: u64) {
         if self.entries.len() == REMOVALS_MAX.get()
             && let Some((_, oldest)) = self.entries.pop_front()
         {
-            self.floor = self.floor.max(oldest);
+            self.untracked_up_to = self.untracked_up_to.max(oldest);
         }
         self.entries.push_back((xxh3_64(key), revision));
     }
@@ -50,13 +50,13 @@ impl RecentRemovals {
     /// Drops the removals after `revision`, for a rollback.
     pub fn truncate_after(mut self, revision: u64) -> RecentRemovals {
         self.entries.retain(|(_, removed)| *removed <= revision);
-        RecentRemovals { floor: self.floor.min(revision), ..self }
+        RecentRemovals { untracked_up_to: self.untracked_up_to.min(revision), ..self }
     }
 
     /// Returns an upper bound for the revision at which `key` was last removed.
     pub fn last_removal_revision(&self, key: &[u8]) -> u64 {
         let hash = xxh3_64(key);
-        self.entries.iter().rev().find(|(removed, _)| *removed == hash).map_or(self.floor, |(_, revision)| *revision)
+        self.entries.iter().rev().find(|(removed, _)| *removed == hash).map_or(self.untracked_up_to, |(_, revision)| *revision)
     }
 }
 
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_removals_affect_a_key_only_after_eviction() {
+    fn last_removal_revision_rises_only_when_entries_are_evicted() {
         let mut removals = RecentRemovals::since(7);
         removals.add(b"gone", 8);
         assert_eq!((removals.last_removal_revision(b"gone"), removals.last_removal_revision(b"other")), (8, 7));

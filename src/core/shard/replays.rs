@@ -34,18 +34,18 @@ const PREFIX: &[u8] = b"replay/";
 type ReplayKey = [u8; 24];
 
 fn replay_key(hash: [u8; 16], user: u64) -> ReplayKey {
-    let mut name = [0; 24];
-    name[..16].copy_from_slice(&hash);
-    name[16..].copy_from_slice(&user.to_be_bytes());
-    name
+    let mut entry_key = [0; 24];
+    entry_key[..16].copy_from_slice(&hash);
+    entry_key[16..].copy_from_slice(&user.to_be_bytes());
+    entry_key
 }
 
 fn user_of(id: WriteId) -> u64 {
     id.sequence().map(|sequence| sequence.user).or(id.user_hash()).unwrap_or(0)
 }
 
-fn key(shard: ShardId, name: &ReplayKey) -> Vec<u8> {
-    [PREFIX, &shard.0.to_be_bytes(), name].concat()
+fn key(shard: ShardId, entry_key: &ReplayKey) -> Vec<u8> {
+    [PREFIX, &shard.0.to_be_bytes(), entry_key].concat()
 }
 
 /// Returns the inclusive start key and exclusive end key of a shard's results from `first` to `last`.
@@ -67,8 +67,8 @@ impl Entry {
         self.replay.bytes() as u64 + 40
     }
 
-    fn hash(&self, name: &ReplayKey) -> u64 {
-        xxh3_64(&encode(&(name, self)))
+    fn hash(&self, entry_key: &ReplayKey) -> u64 {
+        xxh3_64(&encode(&(entry_key, self)))
     }
 
     fn is_expired(&self, time: u64) -> bool {
@@ -89,8 +89,8 @@ impl ReplayTable {
         let ([start, end], mut table) = (bounds(shard, first, last), ReplayTable::default());
         for row in batch.scan(Table::Meta, &start, &end)? {
             let (key, row) = row?;
-            let damaged = |_| EngineError::CorruptRow(format!("the key of a replay has {} bytes", key.len()));
-            table.0.insert(key[PREFIX.len() + 8..].try_into().map_err(damaged)?, decode(&row)?);
+            let corrupt = |_| EngineError::CorruptRow(format!("the key of a replay has {} bytes", key.len()));
+            table.0.insert(key[PREFIX.len() + 8..].try_into().map_err(corrupt)?, decode(&row)?);
         }
         Ok(table)
     }
@@ -137,10 +137,10 @@ impl ReplaySummary {
         &mut self,
         shard: ShardId,
         hash: [u8; 16],
-        by: WriteId,
+        next_write: WriteId,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        if self.bytes == 0 { Ok(()) } else { self.put(shard, &replay_key(hash, user_of(by)), None, batch) }
+        if self.bytes == 0 { Ok(()) } else { self.put(shard, &replay_key(hash, user_of(next_write)), None, batch) }
     }
 
     /// Stores the results of transaction `id`, and prunes the table if needed.
@@ -173,12 +173,12 @@ impl ReplaySummary {
         }
         probe!(Retries, "a merge carries the results of transactions");
         let own = self.load(shard, batch)?;
-        for (name, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
+        for (entry_key, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
             let entry = Entry { time: entry.time.saturating_add(time).saturating_sub(from), ..entry };
             // Keep the newer entry: a split copies results to both halves, and one of them may have reused the id
             // since.
-            if own.0.get(&name).is_none_or(|own| own.time < entry.time) {
-                self.put(shard, &name, Some(entry), batch)?;
+            if own.0.get(&entry_key).is_none_or(|own| own.time < entry.time) {
+                self.put(shard, &entry_key, Some(entry), batch)?;
             }
         }
         self.prune(shard, time, batch)
@@ -186,7 +186,7 @@ impl ReplaySummary {
 
     /// Returns whether the size and checksum in this summary match `table`.
     pub fn matches_table(&self, table: &ReplayTable) -> bool {
-        let hash = table.0.iter().map(|(name, entry)| entry.hash(name)).fold(0, u64::wrapping_add);
+        let hash = table.0.iter().map(|(entry_key, entry)| entry.hash(entry_key)).fold(0, u64::wrapping_add);
         hash == self.hash && table.0.values().map(Entry::bytes).sum::<u64>() == self.bytes
     }
 
@@ -206,8 +206,8 @@ impl ReplaySummary {
         self.check(shard, &table)?;
         probe!(Retries, !table.is_empty(), "a split or a snapshot carries the results of transactions");
         erase(shard, batch)?;
-        for (name, entry) in table.0 {
-            batch.write(Table::Meta, &key(shard, &name), Some(encode(&entry).into()));
+        for (entry_key, entry) in table.0 {
+            batch.write(Table::Meta, &key(shard, &entry_key), Some(encode(&entry).into()));
         }
         Ok(())
     }
@@ -231,9 +231,9 @@ impl ReplaySummary {
         // tokens.
         let cost = |entry: &Entry| entry.bytes().saturating_mul(time.saturating_sub(entry.time) + 1);
         entries.sort_by_key(|(_, entry)| Reverse((entry.is_expired(time), cost(entry))));
-        for (name, entry) in entries {
+        for (entry_key, entry) in entries {
             if entry.is_expired(time) || self.bytes > bytes_kept {
-                self.put(shard, &name, None, batch)?;
+                self.put(shard, &entry_key, None, batch)?;
             }
         }
         self.pruned_at = time;
@@ -244,17 +244,17 @@ impl ReplaySummary {
     fn put(
         &mut self,
         shard: ShardId,
-        name: &ReplayKey,
+        entry_key: &ReplayKey,
         new: Option<Entry>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let key = key(shard, name);
+        let key = key(shard, entry_key);
         let old: Option<Entry> = batch.get(Table::Meta, &key)?.map(|row| decode(&row)).transpose()?;
         if old == new {
             return Ok(());
         }
-        let sums = |entry: &Option<Entry>| entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.hash(name)));
-        let ((old_bytes, old_hash), (new_bytes, new_hash)) = (sums(&old), sums(&new));
+        let size_and_hash = |entry: &Option<Entry>| entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.hash(entry_key)));
+        let ((old_bytes, old_hash), (new_bytes, new_hash)) = (size_and_hash(&old), size_and_hash(&new));
         self.bytes = self.bytes + new_bytes - old_bytes;
         self.hash = self.hash.wrapping_add(new_hash).wrapping_sub(old_hash);
         batch.write(Table::Meta, &key, new.map(|entry| encode(&entry).into()));
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn long_results_stay_within_the_budget_and_displace_no_short_one() {
+    fn large_txn_results_stay_within_budget_without_evicting_small_ones() {
         let engine = engine();
         let mut replays = ReplaySummary::default();
         let batch = &mut Batch::new(engine.view());

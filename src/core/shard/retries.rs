@@ -27,7 +27,7 @@ impl KvMachine {
         let Some(id) = id else { return Ok(Ok(None)) };
         let Some(sequence) = id.sequence() else { return self.find_write(key, id, writes, batch) };
         let found = self.sessions.find(self.shard.id, sequence, id.bytes(), batch)?;
-        Ok(found.map(|found| found.map(|judged| (id, judged))).map_err(Reply::StaleSequenceNumber))
+        Ok(found.map(|found| found.map(|result| (id, result))).map_err(Reply::StaleSequenceNumber))
     }
 
     /// Returns the stored results of a transaction whose `id` was found by [`Self::find_earlier_attempt`].
@@ -42,14 +42,14 @@ impl KvMachine {
     pub(super) fn record_attempt(
         &mut self,
         id: WriteId,
-        judged: ConditionResult,
+        result: ConditionResult,
         replay: Option<Replay>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let shard = self.shard.id;
         let mut acknowledged = None;
         if let Some(sequence) = id.sequence() {
-            acknowledged = self.sessions.record(shard, sequence, (id.bytes(), judged), self.service_time(), batch)?;
+            acknowledged = self.sessions.record(shard, sequence, (id.bytes(), result), self.service_time(), batch)?;
         }
         planted!(ForgetResults, let replay = None);
         if let Some(hash) = acknowledged {

@@ -12,14 +12,14 @@ use crate::{
 };
 
 /// The header kind that contains only the version.
-const PLAIN: u8 = 0;
+const HEADER_PLAIN: u8 = 0;
 /// The header kind that contains the version and the expiry.
-const EXPIRES: u8 = 1;
+const HEADER_WITH_EXPIRY: u8 = 1;
 /// The header kind that contains the version and expiry, if there is a value, and then the recent write ids.
-const HAS_WRITES: u8 = 2;
-/// The header kind that contains the fields of [`HAS_WRITES`], and then the lock and the absolute TTL deadline.
-const HAS_LOCK_OR_DEADLINE: u8 = 3;
-/// The maximum size in bytes of a [`PLAIN`] or [`EXPIRES`] header: the kind and two varints.
+const HEADER_WITH_WRITE_IDS: u8 = 2;
+/// The header kind that contains the fields of [`HEADER_WITH_WRITE_IDS`], and then the lock and the absolute TTL deadline.
+const HEADER_WITH_LOCK_OR_DEADLINE: u8 = 3;
+/// The maximum size in bytes of a [`HEADER_PLAIN`] or [`HEADER_WITH_EXPIRY`] header: the kind and two varints.
 const PLAIN_HEADER_BYTES_MAX: usize = 1 + 10 + 10;
 
 /// Everything that is stored under one key: its value, its recent write ids and its lock.
@@ -95,7 +95,7 @@ impl Row {
     /// Encodes the row. Returns `None` if it has nothing to store.
     pub fn encode(&self) -> Option<Bytes> {
         if self.lock.is_some() || self.unix_expiry().is_some() {
-            return Some(self.encode_with(HAS_LOCK_OR_DEADLINE, &(&self.lock, self.unix_expiry())));
+            return Some(self.encode_with(HEADER_WITH_LOCK_OR_DEADLINE, &(&self.lock, self.unix_expiry())));
         }
         planted!(ForgetIdsOfDeleted if self.content.is_none(), return None);
         if self.content.is_none() && self.writes.is_empty() {
@@ -103,31 +103,31 @@ impl Row {
         }
         let Some(VersionedValue { version, expiry, value }) = self.content.as_ref().filter(|_| self.writes.is_empty())
         else {
-            return Some(self.encode_with(HAS_WRITES, &()));
+            return Some(self.encode_with(HEADER_WITH_WRITE_IDS, &()));
         };
-        let mut head = [PLAIN; PLAIN_HEADER_BYTES_MAX];
-        let mut length = 1 + put_varint(&mut head[1..], *version);
+        let mut header = [HEADER_PLAIN; PLAIN_HEADER_BYTES_MAX];
+        let mut length = 1 + put_varint(&mut header[1..], *version);
         if let Some(expiry) = *expiry {
-            head[0] = EXPIRES;
-            length += put_varint(&mut head[length..], expiry);
+            header[0] = HEADER_WITH_EXPIRY;
+            length += put_varint(&mut header[length..], expiry);
         }
-        Some([&head[..length], value].concat().into())
+        Some([&header[..length], value].concat().into())
     }
 
-    fn encode_with(&self, kind: u8, more: &impl Serialize) -> Bytes {
-        let known = self.content.as_ref().map(|content| (content.version, content.expiry));
+    fn encode_with(&self, kind: u8, extra_fields: &impl Serialize) -> Bytes {
+        let version_and_expiry = self.content.as_ref().map(|content| (content.version, content.expiry));
         let value = self.content.as_ref().map_or(&[][..], |content| &content.value);
-        let head = (kind, known, &self.writes, more);
-        let mut bytes = Vec::with_capacity(encoded_bytes(&head) + value.len());
-        postcard::serialize_with_flavor(&head, &mut bytes).expect("a vector grows");
+        let header = (kind, version_and_expiry, &self.writes, extra_fields);
+        let mut bytes = Vec::with_capacity(encoded_bytes(&header) + value.len());
+        postcard::serialize_with_flavor(&header, &mut bytes).expect("a vector grows");
         bytes.extend_from_slice(value);
         bytes.into()
     }
 
     /// Decodes a stored row.
     pub fn decode(row: &Bytes) -> Result<Row, EngineError> {
-        let (mut decoded, head_bytes) = Row::decode_header(row)?;
-        decoded.content.iter_mut().for_each(|content| content.value = extract_value(row, head_bytes));
+        let (mut decoded, header_bytes) = Row::decode_header(row)?;
+        decoded.content.iter_mut().for_each(|content| content.value = extract_value(row, header_bytes));
         Ok(decoded)
     }
 
@@ -135,8 +135,8 @@ impl Row {
     /// length.
     #[inline]
     pub(super) fn decode_header(start: &[u8]) -> Result<(Row, usize), EngineError> {
-        let ((known, writes, lock, absolute_expiry), value) = split_header(start)?;
-        let content = known.map(|(version, expiry)| VersionedValue { version, expiry, value: Bytes::new() });
+        let ((version_and_expiry, writes, lock, absolute_expiry), value) = split_header(start)?;
+        let content = version_and_expiry.map(|(version, expiry)| VersionedValue { version, expiry, value: Bytes::new() });
         Ok((Row { content, writes, lock, absolute_expiry }, start.len() - value.len()))
     }
 }
@@ -144,17 +144,17 @@ impl Row {
 /// Returns the value that follows the header in `row`. A slice keeps the whole row in memory, but histories, pages and
 /// responses account only for the value. The value is therefore copied, unless the header's size is negligible.
 #[inline]
-pub(super) fn extract_value(row: &Bytes, head_bytes: usize) -> Bytes {
-    let value = &row[head_bytes..];
-    if head_bytes <= PLAIN_HEADER_BYTES_MAX + value.len() / 16 {
-        row.slice(head_bytes..)
+pub(super) fn extract_value(row: &Bytes, header_bytes: usize) -> Bytes {
+    let value = &row[header_bytes..];
+    if header_bytes <= PLAIN_HEADER_BYTES_MAX + value.len() / 16 {
+        row.slice(header_bytes..)
     } else {
         Bytes::copy_from_slice(value)
     }
 }
 
-fn put_varint(place: &mut [u8], number: u64) -> usize {
-    postcard::to_slice(&number, place).expect("the head has space for any number").len()
+fn put_varint(buffer: &mut [u8], number: u64) -> usize {
+    postcard::to_slice(&number, buffer).expect("the head has space for any number").len()
 }
 
 /// Returns the length of the value in an encoded row, or zero if the row is corrupt.
@@ -165,18 +165,18 @@ pub(super) fn value_bytes(row: &[u8]) -> usize {
 fn split_header(row: &[u8]) -> Result<(HeaderFields, &[u8]), EngineError> {
     let plain = |version, expiry| (Some((version, expiry)), RecentWrites::default(), None, None);
     let parts = match row.split_first() {
-        Some((&PLAIN, rest)) => postcard::take_from_bytes(rest).map(|(version, value)| (plain(version, None), value)),
-        Some((&EXPIRES, rest)) => {
+        Some((&HEADER_PLAIN, rest)) => postcard::take_from_bytes(rest).map(|(version, value)| (plain(version, None), value)),
+        Some((&HEADER_WITH_EXPIRY, rest)) => {
             postcard::take_from_bytes(rest).map(|((version, expiry), value)| (plain(version, Some(expiry)), value))
         }
-        Some((&HAS_WRITES, rest)) => {
-            postcard::take_from_bytes(rest).map(|((known, writes), value)| ((known, writes, None, None), value))
+        Some((&HEADER_WITH_WRITE_IDS, rest)) => {
+            postcard::take_from_bytes(rest).map(|((version_and_expiry, writes), value)| ((version_and_expiry, writes, None, None), value))
         }
-        Some((&HAS_LOCK_OR_DEADLINE, rest)) => postcard::take_from_bytes(rest),
+        Some((&HEADER_WITH_LOCK_OR_DEADLINE, rest)) => postcard::take_from_bytes(rest),
         other => {
             let kind = other.map(|(kind, _)| kind);
-            let why = format!("a row of data with a head of kind {kind:?}; this build does not know it");
-            return Err(EngineError::CorruptRow(why));
+            let reason = format!("a row of data with a head of kind {kind:?}; this build does not know it");
+            return Err(EngineError::CorruptRow(reason));
         }
     };
     parts.map_err(|error| EngineError::CorruptRow(format!("the head of a row of data: {}", CodecError::from(error))))
@@ -227,8 +227,8 @@ mod tests {
         assert_eq!(Row::decode(&removed.encode().unwrap()).unwrap(), removed);
         assert!(removed.encode().unwrap().starts_with(&[2, 0]), "`engine::gaps` tells such rows by these bytes");
         assert_eq!(Row::default().encode(), None);
-        for damaged in [&b""[..], b"\0", b"\0\xff", b"\x01\x01", b"\x02\x01value", b"\x03\x01value", b"\x04\x01value"] {
-            assert!(Row::decode(&Bytes::from(damaged)).is_err(), "{damaged:?}");
+        for corrupt in [&b""[..], b"\0", b"\0\xff", b"\x01\x01", b"\x02\x01value", b"\x03\x01value", b"\x04\x01value"] {
+            assert!(Row::decode(&Bytes::from(corrupt)).is_err(), "{corrupt:?}");
         }
     }
 

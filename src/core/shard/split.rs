@@ -74,16 +74,16 @@ impl KvMachine {
         self.stats = left;
         self.shard.range.end = key.to_vec();
         self.shard.epoch.version += 1;
-        if let Some(tail) = self.range_state.take() {
+        if let Some(state) = self.range_state.take() {
             self.range_state = Some(Box::new(RangeState {
-                is_pinned: tail.is_pinned,
+                is_pinned: state.is_pinned,
                 right_neighbour: shard,
-                ..tail.for_subrange(&self.shard.range)
+                ..state.for_subrange(&self.shard.range)
             }));
-            planted!(SplitKeepsNext, self.range_state_mut().right_neighbour = tail.right_neighbour);
-            let deleted = tail.for_subrange(&right.shard.range);
+            planted!(SplitKeepsNext, self.range_state_mut().right_neighbour = state.right_neighbour);
+            let deleted = state.for_subrange(&right.shard.range);
             planted!(SplitLosesDeleted, let deleted = RangeState::default());
-            right.range_state = Some(Box::new(RangeState { right_neighbour: tail.right_neighbour, ..deleted }));
+            right.range_state = Some(Box::new(RangeState { right_neighbour: state.right_neighbour, ..deleted }));
         }
         let right = if is_pinned { right.with_pinned_boundary() } else { right };
         self.events.push(Event::Split { left: self.shard.clone(), right: Box::new(right) });
@@ -100,12 +100,12 @@ impl KvMachine {
 
     /// Builds the descriptor of the new right half, which starts at `key`.
     fn right_half_descriptor(&self, key: &[u8], id: ShardId, replicas: &[ReplicaId]) -> Shard {
-        let beside = |(peer, replica): (&Peer, &ReplicaId)| Peer { replica: *replica, ..*peer };
+        let new_peer = |(peer, replica): (&Peer, &ReplicaId)| Peer { replica: *replica, ..*peer };
         Shard {
             id,
             range: KeyRange { start: key.to_vec(), end: self.shard.range.end.clone() },
             epoch: Epoch { version: self.shard.epoch.version + 1, ..self.shard.epoch },
-            peers: self.shard.peers.iter().zip(replicas).map(beside).collect(),
+            peers: self.shard.peers.iter().zip(replicas).map(new_peer).collect(),
         }
     }
 }
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn both_halves_meet_at_the_key() {
+    fn split_halves_meet_at_the_split_key() {
         let mut machine = machine();
         machine.prepare_split(4, Bytes::from_static(b"c\xff"), ShardId(2));
         let epoch = machine.shard.epoch;

@@ -44,9 +44,9 @@ impl ShardStats {
     pub fn from_rows<R: AsRef<[u8]>>(
         rows: impl Iterator<Item = Result<(Vec<u8>, R), EngineError>>,
     ) -> Result<ShardStats, EngineError> {
-        rows.into_iter().try_fold(ShardStats::default(), |sums, row| {
+        rows.into_iter().try_fold(ShardStats::default(), |stats, row| {
             let (key, value) = row?;
-            Ok(sums.plus(ShardStats::from_row(&key, value.as_ref())))
+            Ok(stats.plus(ShardStats::from_row(&key, value.as_ref())))
         })
     }
 

@@ -5,7 +5,7 @@
 //!   command that evaluates no program therefore never writes twice, however late it arrives;
 //! - a transaction commits only while it holds its primary lock, and an aborted transaction cannot take it again. A
 //!   single raft log therefore decides the outcome;
-//! - a command reads at most [`ROW_BYTES_MAX`] bytes of rows, plus one row. The same limit applies to all commands of
+//! - a command reads at most [`READ_BYTES_PER_COMMAND_MAX`] bytes of rows, plus one row. The same limit applies to all commands of
 //!   an entry together, except for the last one;
 //! - a key that the store retains is copied, because a command's key is a slice that keeps the whole log entry in
 //!   memory.
@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// The limit on the bytes of rows that one request reads. Once it is reached, the request processes no further key.
-pub(super) const ROW_BYTES_MAX: Threshold<u64> = threshold!("command-row-bytes", 1 << 20);
+pub(super) const READ_BYTES_PER_COMMAND_MAX: Threshold<u64> = threshold!("command-row-bytes", 1 << 20);
 
 /// A list with one item for each key of a command, stored inline because most commands have few keys.
 type PerKeyVec<T> = SmallVec<T, 2>;
@@ -80,11 +80,11 @@ impl KvMachine {
             probe!(Transactions, "a command of a transaction is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        if self.entry_copied_bytes >= ROW_BYTES_MAX.get() {
+        if self.entry_copied_bytes >= READ_BYTES_PER_COMMAND_MAX.get() {
             return Ok(Reply::EntryBudgetExceeded);
         }
         self.advance_time(proposal.time);
-        let mut applying = TxnApplier {
+        let mut applier = TxnApplier {
             machine: self,
             batch,
             bytes_read: 0,
@@ -92,28 +92,28 @@ impl KvMachine {
             released_keys: Vec::new(),
             expiries: Vec::new(),
         };
-        let answer = match op {
-            TxnOp::Run(program, id) => applying.run(&program, id, &[], proposal.value_bytes_max)?,
-            TxnOp::RunSteps(program) => applying.run_steps(program, proposal.value_bytes_max)?,
+        let outcome = match op {
+            TxnOp::Run(program, id) => applier.run(&program, id, &[], proposal.value_bytes_max)?,
+            TxnOp::RunSteps(program) => applier.run_steps(program, proposal.value_bytes_max)?,
             TxnOp::Commit(owner, program, locked) => {
-                applying.commit(owner, &program, &locked, proposal.value_bytes_max)?
+                applier.commit(owner, &program, &locked, proposal.value_bytes_max)?
             }
-            TxnOp::Lock(take) => applying.lock(take)?,
-            TxnOp::Decide(owner, settlements) => Ok(applying.decide(owner, settlements)?),
+            TxnOp::Lock(request) => applier.lock(request)?,
+            TxnOp::Decide(owner, settlements) => Ok(applier.decide(owner, settlements)?),
             TxnOp::Settle(id, settlements) => {
-                Ok(TxnReply::Settled(applying.settle(&settlements, |effect| (id, effect.as_ref()))?))
+                Ok(TxnReply::Settled(applier.settle(&settlements, |effect| (id, effect.as_ref()))?))
             }
             TxnOp::SettleMany(keys) => {
-                Ok(TxnReply::Settled(applying.settle(&keys, |(id, effect)| (*id, effect.as_ref()))?))
+                Ok(TxnReply::Settled(applier.settle(&keys, |(id, effect)| (*id, effect.as_ref()))?))
             }
-            TxnOp::Resolve(owner) => Ok(applying.resolve(owner)?),
-            TxnOp::Inquire(owner, revision) => Ok(applying.inquire(owner, revision)?),
-            TxnOp::Forget(primaries) => Ok(TxnReply::Settled(applying.settle(&primaries, |id| (*id, None))?)),
+            TxnOp::Resolve(owner) => Ok(applier.resolve(owner)?),
+            TxnOp::Inquire(owner, revision) => Ok(applier.inquire(owner, revision)?),
+            TxnOp::Forget(primaries) => Ok(TxnReply::Settled(applier.settle(&primaries, |id| (*id, None))?)),
             TxnOp::Read(_) | TxnOp::ReadWithTime(_) => Err(Reply::Invalid("a read is no command".into())),
         };
-        let TxnApplier { released_keys, expiries, bytes_read, .. } = applying;
+        let TxnApplier { released_keys, expiries, bytes_read, .. } = applier;
         self.entry_copied_bytes += bytes_read;
-        Ok(answer.map_or_else(
+        Ok(outcome.map_or_else(
             |reply| reply,
             |response| Reply::Transacted(Box::new(Transacted { response, released_keys, expiries })),
         ))
@@ -123,35 +123,35 @@ impl KvMachine {
 impl TxnApplier<'_> {
     /// Returns whether the command may process `key`: the key is in this shard, and the read budget is not used up.
     fn can_process(&self, key: &[u8]) -> bool {
-        self.bytes_read < ROW_BYTES_MAX.get() && self.machine.shard.range.contains(key)
+        self.bytes_read < READ_BYTES_PER_COMMAND_MAX.get() && self.machine.shard.range.contains(key)
     }
 
     /// Reads the row of `key`. Unless `is_whole` is set, the value may be omitted, so the row must not be written back.
-    fn load_row<'k>(&mut self, key: &'k Bytes, is_whole: bool) -> Result<LoadedRow<'k>, EngineError> {
-        let (row, stats) = self.machine.load_row(key, is_whole, self.batch)?;
-        self.bytes_read += if is_whole { stats.bytes } else { 0 };
+    fn load_row<'k>(&mut self, key: &'k Bytes, needs_value: bool) -> Result<LoadedRow<'k>, EngineError> {
+        let (row, stats) = self.machine.load_row(key, needs_value, self.batch)?;
+        self.bytes_read += if needs_value { stats.bytes } else { 0 };
         Ok(LoadedRow { key, row, stats })
     }
 
-    fn update_row(&mut self, open: &mut LoadedRow, cause: ChangeCause, change: impl FnOnce(&mut Row)) {
-        let before = RowSummary::with_stats(open.stats, open.row.content.as_ref());
-        change(&mut open.row);
-        open.stats = self.machine.replace_row(open.key.clone(), before, &open.row, cause, self.batch);
+    fn update_row(&mut self, loaded: &mut LoadedRow, cause: ChangeCause, change: impl FnOnce(&mut Row)) {
+        let before = RowSummary::with_stats(loaded.stats, loaded.row.content.as_ref());
+        change(&mut loaded.row);
+        loaded.stats = self.machine.replace_row(loaded.key.clone(), before, &loaded.row, cause, self.batch);
     }
 
     /// Removes the row's value if it has expired. The transaction must not see it, and hiding it is not enough, since a
     /// later request could still find it.
-    fn remove_if_expired(&mut self, open: &mut LoadedRow) {
-        let expiry = open.row.content.as_ref().and_then(|content| content.expiry);
+    fn remove_if_expired(&mut self, loaded: &mut LoadedRow) {
+        let expiry = loaded.row.content.as_ref().and_then(|content| content.expiry);
         if expiry.is_some_and(|expiry| expiry < self.machine.time) {
             probe!(Transactions, "a transaction removes a value that has expired");
             self.machine.revision += 1;
-            self.update_row(open, ChangeCause::Expiry, |row| row.content = None);
+            self.update_row(loaded, ChangeCause::Expiry, |row| row.content = None);
         }
     }
 
-    fn read_result(&self, open: &LoadedRow, needs_value: bool) -> Option<Found> {
-        open.row.content.as_ref().map(|content| content.to_read_result(self.machine.time, needs_value))
+    fn read_result(&self, loaded: &LoadedRow, needs_value: bool) -> Option<Found> {
+        loaded.row.content.as_ref().map(|content| content.to_read_result(self.machine.time, needs_value))
     }
 
     /// Evaluates a transaction's conditions and steps (its program) and applies its writes, except to the keys in
@@ -172,74 +172,74 @@ impl TxnApplier<'_> {
         // Store the write id without its `keeps_results` flag. A retry may come through a node with an older cluster
         // version, which does not set the flag, and the ids must still match.
         let keeps_results = id.is_some_and(WriteId::keeps_results);
-        let id = id.map(|id| id.keeping_results(false)).zip(Program::id_key_index(&keys).map(|place| keys[place].0));
+        let id = id.map(|id| id.keeping_results(false)).zip(Program::id_key_index(&keys).map(|index| keys[index].0));
         let mut rows = PerKeyVec::with_capacity(keys.len());
         for &(key, key_use) in &keys {
             if !self.can_process(key) {
                 probe!(Transactions, "a program does not fit the shard of its first key");
                 return Ok(Ok(TxnReply::DoesNotFit));
             }
-            let open =
-                self.load_row(key, key_use.needs_value || id.is_some_and(|(id, of)| of == key && id.is_kept_in_row()))?;
-            let locked = open.locked_reply();
+            let loaded =
+                self.load_row(key, key_use.needs_value || id.is_some_and(|(id, id_key)| id_key == key && id.is_kept_in_row()))?;
+            let locked = loaded.locked_reply();
             planted!(RunOverHold, let locked = None);
             if let Some(locked) = locked {
                 return Ok(Err(locked));
             }
-            let own_id = id.filter(|(_, of)| *of == key).map(|(id, _)| id);
-            match self.machine.find_earlier_attempt(key, own_id, &open.row.writes, self.batch)? {
-                Ok(None) => rows.push(open),
-                Ok(Some((id, judged))) => {
+            let own_id = id.filter(|(_, id_key)| *id_key == key).map(|(id, _)| id);
+            match self.machine.find_earlier_attempt(key, own_id, &loaded.row.writes, self.batch)? {
+                Ok(None) => rows.push(loaded),
+                Ok(Some((id, result))) => {
                     let results =
                         self.machine.find_earlier_results(id, self.batch)?.and_then(|replay| replay.results(program));
-                    return Ok(Ok(TxnReply::Evaluated(ProgramResult { conditions_held: judged.is_done, results })));
+                    return Ok(Ok(TxnReply::Evaluated(ProgramResult { conditions_held: result.is_done, results })));
                 }
-                Err(busy) => return Ok(Err(busy)),
+                Err(rejection) => return Ok(Err(rejection)),
             }
         }
-        rows.iter_mut().for_each(|open| self.remove_if_expired(open));
+        rows.iter_mut().for_each(|loaded| self.remove_if_expired(loaded));
         let version = self.machine.revision + 1;
-        let slots = rows.iter().zip(&keys).map(|(open, &(key, key_use))| Slot {
+        let slots = rows.iter().zip(&keys).map(|(loaded, &(key, key_use))| Slot {
             key: key.clone(),
-            found: self.read_result(open, key_use.needs_value),
+            found: self.read_result(loaded, key_use.needs_value),
             next_version: version,
             change: None,
         });
-        let locked_slot = |(key, seen): &(Bytes, ObservedKey)| seen.slot(key);
+        let locked_slot = |(key, observed): &(Bytes, ObservedKey)| observed.slot(key);
         let mut slots: PerKeyVec<_> =
             before.iter().map(locked_slot).chain(slots).chain(after.iter().map(locked_slot)).collect();
-        let ran = match program.evaluate(&mut slots, value_bytes_max) {
-            Ok(ran) => ran,
-            Err(why) => return Ok(Err(Reply::Invalid(why))),
+        let evaluated = match program.evaluate(&mut slots, value_bytes_max) {
+            Ok(evaluated) => evaluated,
+            Err(reason) => return Ok(Err(Reply::Invalid(reason))),
         };
         self.machine.revision = version;
         if let Some((id, _)) = id {
-            let replay = if keeps_results { Replay::new(program, &ran) } else { None };
+            let replay = if keeps_results { Replay::new(program, &evaluated) } else { None };
             self.machine.record_attempt(
                 id,
-                ConditionResult { is_done: ran.conditions_held, version: None },
+                ConditionResult { is_done: evaluated.conditions_held, version: None },
                 replay,
                 self.batch,
             )?;
         }
         let own_slots = slots.drain(before.len()..before.len() + rows.len());
-        let bytes_after = program.bytes_after(ran.conditions_held, &keys);
+        let bytes_after = program.bytes_after(evaluated.conditions_held, &keys);
         let locked_bytes = locked.iter().map(encoded_bytes).sum::<usize>();
-        for ((open, later_bytes), Slot { change, .. }) in rows.iter_mut().zip(bytes_after).zip(own_slots) {
-            let own_id = id.filter(|(_, of)| *of == open.key).map(|(id, _)| id);
+        for ((loaded, later_bytes), Slot { change, .. }) in rows.iter_mut().zip(bytes_after).zip(own_slots) {
+            let own_id = id.filter(|(_, id_key)| *id_key == loaded.key).map(|(id, _)| id);
             if change.is_some() || own_id.is_some_and(WriteId::is_kept_in_row) {
                 let retry_record =
-                    own_id.map_or(RetryRecord::Nothing, |id| RetryRecord::Branch(id, ran.conditions_held));
+                    own_id.map_or(RetryRecord::Nothing, |id| RetryRecord::Branch(id, evaluated.conditions_held));
                 self.batch.set_source_part(later_bytes + locked_bytes + self.remaining_step_bytes);
-                self.write(open, Some(Effect { version, change, retry_record }))?;
+                self.write(loaded, Some(Effect { version, change, retry_record }))?;
             }
         }
         let settlement =
             |Slot { key, next_version, change, .. }| (key, change.map(|change| Effect::of(next_version, change)));
         Ok(Ok(if locked.is_empty() {
-            TxnReply::Evaluated(ran)
+            TxnReply::Evaluated(evaluated)
         } else {
-            TxnReply::Concluded(ran, slots.into_iter().map(settlement).collect())
+            TxnReply::Concluded(evaluated, slots.into_iter().map(settlement).collect())
         }))
     }
 
@@ -257,7 +257,7 @@ impl TxnApplier<'_> {
         for step in steps {
             self.remaining_step_bytes -= encoded_bytes(&step);
             match self.run(&Program { then: vec![step], ..Program::default() }, None, &[], value_bytes_max)? {
-                Ok(TxnReply::Evaluated(ran)) => results.extend(ran.results.into_iter().flatten()),
+                Ok(TxnReply::Evaluated(evaluated)) => results.extend(evaluated.results.into_iter().flatten()),
                 refused if results.is_empty() => return Ok(refused),
                 _ => break,
             }
@@ -284,18 +284,18 @@ impl TxnApplier<'_> {
         if self.is_fenced(owner.id) {
             return Ok(Ok(TxnReply::Fenced(self.machine.txn_fence)));
         }
-        let answer = self.run(program, None, locked, value_bytes_max)?;
-        if let Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, .. })) = answer {
+        let outcome = self.run(program, None, locked, value_bytes_max)?;
+        if let Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, .. })) = outcome {
             self.record_commit(owner.id);
         }
-        if let Ok(TxnReply::Concluded(_, settlements)) = &answer {
+        if let Ok(TxnReply::Concluded(_, settlements)) = &outcome {
             let effects: Settlements = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
             if !effects.is_empty() {
                 let lock = RowLock { owner: owner.clone(), reserved_version: None, effects: Some(effects) };
                 self.update_row(&mut primary, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
         }
-        Ok(answer)
+        Ok(outcome)
     }
 
     /// Returns whether the transaction must be denied a primary lock, because another node may have aborted it while
@@ -316,10 +316,10 @@ impl TxnApplier<'_> {
             if !self.can_process(key) {
                 break;
             }
-            let open = self.load_row(key, true)?;
-            if open.is_locked_by(owner.id) {
+            let loaded = self.load_row(key, true)?;
+            if loaded.is_locked_by(owner.id) {
                 probe!(Transactions, "a copy of a hold meets the first one");
-            } else if let Some(locked) = open.locked_reply() {
+            } else if let Some(locked) = loaded.locked_reply() {
                 if waits && !rows.is_empty() {
                     break;
                 }
@@ -327,44 +327,44 @@ impl TxnApplier<'_> {
             } else if *key == owner.primary && self.is_fenced(owner.id) {
                 return Ok(Ok(TxnReply::Fenced(self.machine.txn_fence)));
             }
-            let own_id = write_id.iter().find(|(of, _)| of == key).map(|(_, id)| *id);
-            match self.machine.find_earlier_attempt(key, own_id, &open.row.writes, self.batch)? {
-                Ok(None) => rows.push(open),
-                Ok(Some((id, judged))) => {
+            let own_id = write_id.iter().find(|(id_key, _)| id_key == key).map(|(_, id)| *id);
+            match self.machine.find_earlier_attempt(key, own_id, &loaded.row.writes, self.batch)? {
+                Ok(None) => rows.push(loaded),
+                Ok(Some((id, result))) => {
                     let replayed = self
                         .machine
                         .find_earlier_results(id, self.batch)?
-                        .map(|replay| TxnReply::Replayed(judged.is_done, replay));
-                    return Ok(Ok(replayed.unwrap_or(TxnReply::Remembered(judged))));
+                        .map(|replay| TxnReply::Replayed(result.is_done, replay));
+                    return Ok(Ok(replayed.unwrap_or(TxnReply::Remembered(result))));
                 }
-                Err(busy) => return Ok(Err(busy)),
+                Err(rejection) => return Ok(Err(rejection)),
             }
         }
-        rows.iter_mut().filter(|open| open.row.lock.is_none()).for_each(|open| self.remove_if_expired(open));
+        rows.iter_mut().filter(|loaded| loaded.row.lock.is_none()).for_each(|loaded| self.remove_if_expired(loaded));
         self.machine.revision += 1;
         let revision = self.machine.revision;
-        let mut seen = Vec::with_capacity(rows.len());
-        for (open, (_, key_use)) in rows.iter_mut().zip(&keys) {
-            let must_lock = open.row.lock.is_none();
-            planted!(SkipReadHolds if !key_use.may_write && *open.key != owner.primary, let must_lock = false);
+        let mut observed = Vec::with_capacity(rows.len());
+        for (loaded, (_, key_use)) in rows.iter_mut().zip(&keys) {
+            let must_lock = loaded.row.lock.is_none();
+            planted!(SkipReadHolds if !key_use.may_write && *loaded.key != owner.primary, let must_lock = false);
             if must_lock {
                 let lock = RowLock {
                     owner: owner.clone(),
                     reserved_version: key_use.may_write.then_some(revision),
                     effects: None,
                 };
-                self.update_row(open, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
+                self.update_row(loaded, ChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
-            seen.push(ObservedKey {
-                found: self.read_result(open, key_use.needs_value),
-                expires_at_ms: open.row.unix_expiry(),
-                revision: open.row.lock.as_ref().and_then(|lock| lock.reserved_version).unwrap_or(revision),
-                last_removal: self.machine.last_removal_revision(open.key),
+            observed.push(ObservedKey {
+                found: self.read_result(loaded, key_use.needs_value),
+                expires_at_ms: loaded.row.unix_expiry(),
+                revision: loaded.row.lock.as_ref().and_then(|lock| lock.reserved_version).unwrap_or(revision),
+                last_removal: self.machine.last_removal_revision(loaded.key),
                 is_in_doubt: false,
                 unix_time: None,
             });
         }
-        Ok(Ok(TxnReply::Observed(seen)))
+        Ok(Ok(TxnReply::Observed(observed)))
     }
 
     fn decide(&mut self, owner: LockOwner, settlements: Settlements) -> Result<TxnReply, EngineError> {
@@ -381,7 +381,7 @@ impl TxnApplier<'_> {
         }
         let first = settlements.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
         let settled = first..first + self.settle(&settlements[first..], |effect| (owner.id, effect.as_ref()))?;
-        let others = settlements.into_iter().enumerate().filter(|(place, _)| !settled.contains(place));
+        let others = settlements.into_iter().enumerate().filter(|(index, _)| !settled.contains(index));
         let effects: Settlements = others.map(|(_, other)| other).filter(|(_, effect)| effect.is_some()).collect();
         let has_primary = !effects.is_empty();
         if has_primary {
@@ -415,14 +415,14 @@ impl TxnApplier<'_> {
     ) -> Result<usize, EngineError> {
         let mut later_bytes: usize = keys.iter().map(encoded_bytes).sum();
         self.released_keys.reserve(keys.len());
-        for (place, listed @ (key, rest)) in keys.iter().enumerate() {
+        for (index, listed @ (key, rest)) in keys.iter().enumerate() {
             if !self.can_process(key) {
-                return Ok(place);
+                return Ok(index);
             }
             later_bytes -= encoded_bytes(listed);
             self.batch.set_source_part(later_bytes);
-            let ((id, effect), open) = (settlement(rest), self.load_row(key, true)?);
-            let Some(lock) = open.row.lock.as_ref().filter(|lock| lock.owner.id == id) else { continue };
+            let ((id, effect), loaded) = (settlement(rest), self.load_row(key, true)?);
+            let Some(lock) = loaded.row.lock.as_ref().filter(|lock| lock.owner.id == id) else { continue };
             let reserved = effect.filter(|effect| lock.reserved_version == Some(effect.version));
             planted!(SettleAnyVersion, let reserved = effect);
             if let Some(Effect { retry_record, .. }) = reserved
@@ -431,7 +431,7 @@ impl TxnApplier<'_> {
                 let replay = retry_record.replay().cloned();
                 self.machine.record_attempt(id, ConditionResult { is_done, version: None }, replay, self.batch)?;
             }
-            self.release(open, reserved)?;
+            self.release(loaded, reserved)?;
         }
         Ok(keys.len())
     }
@@ -450,40 +450,40 @@ impl TxnApplier<'_> {
         Ok(TxnReply::NoPrimaryLock)
     }
 
-    fn release(&mut self, mut open: LoadedRow, effect: Option<&Effect>) -> Result<(), EngineError> {
+    fn release(&mut self, mut loaded: LoadedRow, effect: Option<&Effect>) -> Result<(), EngineError> {
         // Raise the revision if the key is written. The write may be a deletion, which needs a revision above any that
         // a read has seen, so that the reader can detect it.
         self.machine.revision += u64::from(effect.is_some());
-        open.row.lock = None;
-        self.released_keys.push(open.key.clone());
-        self.write(&mut open, effect.cloned())
+        loaded.row.lock = None;
+        self.released_keys.push(loaded.key.clone());
+        self.write(&mut loaded, effect.cloned())
     }
 
     /// Writes the row, after applying `effect` to it if there is one.
-    fn write(&mut self, open: &mut LoadedRow, effect: Option<Effect>) -> Result<(), EngineError> {
+    fn write(&mut self, loaded: &mut LoadedRow, effect: Option<Effect>) -> Result<(), EngineError> {
         let time = self.machine.time;
         let service_time = self.machine.service_time();
         let id = effect.as_ref().and_then(|effect| effect.retry_record.branch()).map(|(id, _)| id);
         let mut bucket = match id {
-            Some(id) => self.machine.bucket_to_spill(open.key, id, &open.row.writes, self.batch)?,
+            Some(id) => self.machine.bucket_to_spill(loaded.key, id, &loaded.row.writes, self.batch)?,
             None => None,
         };
         let id = id.map(WriteId::bytes);
         let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
-        if matches!(change, Some(Change::Remove)) && open.row.content.is_none() {
+        if matches!(change, Some(Change::Remove)) && loaded.row.content.is_none() {
             probe!(Transactions, "a key comes and goes within one transaction");
-            self.machine.removals.add(open.key, self.machine.revision);
+            self.machine.removals.add(loaded.key, self.machine.revision);
         }
         let cause = match change {
             Some(_) => ChangeCause::Transaction { id },
             None if id.is_some() => ChangeCause::Write { id, is_done: false },
             None => ChangeCause::Lock,
         };
-        self.update_row(open, cause, |row| {
+        self.update_row(loaded, cause, |row| {
             effect.into_iter().for_each(|effect| apply_effect(effect, row, bucket.as_mut(), time, service_time))
         });
         self.expiries.extend(
-            open.row.next_expiry(self.machine.outage_millis()).map(|due| (Bytes::copy_from_slice(open.key), due)),
+            loaded.row.next_expiry(self.machine.outage_millis()).map(|expires_at| (Bytes::copy_from_slice(loaded.key), expires_at)),
         );
         self.expiries.extend(bucket.map(|bucket| self.machine.write_bucket(bucket, self.batch)));
         Ok(())
@@ -511,8 +511,8 @@ fn apply_effect(
     }
     row.writes.remove_expired(service_time);
     if let Some((id, is_done)) = retry_record.branch().filter(|(id, _)| id.is_kept_in_row()) {
-        let judged = ConditionResult { is_done, version: row.content.as_ref().map(|content| content.version) };
-        buckets::record_write_id(&mut row.writes, bucket, id, judged, service_time);
+        let result = ConditionResult { is_done, version: row.content.as_ref().map(|content| content.version) };
+        buckets::record_write_id(&mut row.writes, bucket, id, result, service_time);
     }
 }
 

@@ -29,7 +29,7 @@ impl KvMachine {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         self.advance_time(time);
-        let (Row { content: old, mut writes, lock, absolute_expiry }, sums) =
+        let (Row { content: old, mut writes, lock, absolute_expiry }, stats) =
             self.load_row(&key, needs_value, batch)?;
         planted!(WriteOverHold, keep ignored = lock.clone());
         planted!(WriteOverHold, let lock = None);
@@ -41,16 +41,16 @@ impl KvMachine {
         writes.remove_expired(self.service_time());
         match self.find_earlier_attempt(&key, id, &writes, batch)? {
             Ok(None) => {}
-            Ok(Some((_, judged))) => {
+            Ok(Some((_, result))) => {
                 probe!(Writes, "a retry meets the result of its first try");
                 probe!(
                     Writes,
-                    old.map(|old| old.version) != judged.version,
+                    old.map(|old| old.version) != result.version,
                     "a retry arrives after its key has changed again"
                 );
-                return Ok(Reply::Written(build_result(detail, judged, 0, None), None, None));
+                return Ok(Reply::Written(build_result(detail, result, 0, None), None, None));
             }
-            Err(refusal) => return Ok(refusal),
+            Err(rejection) => return Ok(rejection),
         }
         probe!(
             Writes,
@@ -61,16 +61,16 @@ impl KvMachine {
         let changed = if is_done { self.apply_edit(&old, edit, ttl, value_bytes_max) } else { Ok((old.clone(), 0)) };
         let (content, number) = match changed {
             Ok(changed) => changed,
-            Err(why) => return Ok(Reply::Invalid(why)),
+            Err(reason) => return Ok(Reply::Invalid(reason)),
         };
-        let judged = ConditionResult { is_done, version: content.as_ref().map(|content| content.version) };
+        let result = ConditionResult { is_done, version: content.as_ref().map(|content| content.version) };
         let mut bucket = None;
         match id {
             Some(id) if id.is_kept_in_row() => {
                 bucket = self.bucket_to_spill(&key, id, &writes, batch)?;
-                record_write_id(&mut writes, bucket.as_mut(), id, judged, self.service_time());
+                record_write_id(&mut writes, bucket.as_mut(), id, result, self.service_time());
             }
-            Some(id) => self.record_attempt(id, judged, None, batch)?,
+            Some(id) => self.record_attempt(id, result, None, batch)?,
             None => {}
         }
         probe!(Writes, !is_done && id.is_some(), "a write with an id is remembered although its condition fails");
@@ -81,11 +81,11 @@ impl KvMachine {
             absolute_expiry: if is_done { ttl.absolute_expiry(absolute_expiry) } else { absolute_expiry },
         };
         if is_done || id.is_some_and(WriteId::is_kept_in_row) {
-            let stored = RowSummary::with_stats(sums, old.as_ref());
+            let stored = RowSummary::with_stats(stats, old.as_ref());
             self.replace_row(key, stored, &row, ChangeCause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
-        let bucket_due = bucket.map(|bucket| Box::new(self.write_bucket(bucket, batch)));
-        Ok(Reply::Written(build_result(detail, judged, number, old), row.next_expiry(self.outage_millis()), bucket_due))
+        let bucket_expiry = bucket.map(|bucket| Box::new(self.write_bucket(bucket, batch)));
+        Ok(Reply::Written(build_result(detail, result, number, old), row.next_expiry(self.outage_millis()), bucket_expiry))
     }
 
     /// Applies `edit` to `old`, and returns the new content and the edit's numeric result. The error explains why the
@@ -116,10 +116,10 @@ impl KvMachine {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         self.advance_time(time);
-        let mut left = Vec::new();
+        let mut remaining = Vec::new();
         for key in keys {
-            let (mut before, sums) = self.load_row(&key, false, batch)?;
-            if sums == ShardStats::default() || !self.shard.range.contains(&key) {
+            let (mut before, stats) = self.load_row(&key, false, batch)?;
+            if stats == ShardStats::default() || !self.shard.range.contains(&key) {
                 continue;
             }
             // Read the value only if the row has write ids, since dropping those rewrites the row with its value.
@@ -137,27 +137,27 @@ impl KvMachine {
             row.writes.remove_expired(self.service_time());
             // Compare strictly: the shard time is in whole milliseconds, so at equality the TTL may not have elapsed
             // yet.
-            let is_over =
+            let is_expired =
                 row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < self.time);
-            planted!(ExpireNewer, let is_over = true);
-            probe!(Writes, is_over, "a key expires");
+            planted!(ExpireNewer, let is_expired = true);
+            probe!(Writes, is_expired, "a key expires");
             probe!(
                 Writes,
-                !is_over && row.content.is_some() && row == before,
+                !is_expired && row.content.is_some() && row == before,
                 "the removal of an expired key meets a newer value"
             );
-            if is_over && row.content.take().is_some() {
+            if is_expired && row.content.take().is_some() {
                 self.revision += 1;
             }
-            left.extend(row.next_expiry(self.outage_millis()).map(|due| (key.clone(), due)));
+            remaining.extend(row.next_expiry(self.outage_millis()).map(|expires_at| (key.clone(), expires_at)));
             // Write the row even if only write ids expired. Otherwise every new leader would propose it for expiry
             // again.
             if row != before {
-                let stored = RowSummary::with_stats(sums, before.content.as_ref());
+                let stored = RowSummary::with_stats(stats, before.content.as_ref());
                 self.replace_row(key, stored, &row, ChangeCause::Expiry, batch);
             }
         }
-        Ok(Reply::Expired(left))
+        Ok(Reply::Expired(remaining))
     }
 }
 
@@ -168,9 +168,9 @@ pub(crate) fn needs_old_value(write: &Write) -> bool {
 }
 
 /// Builds the result of a write, with only the fields that `detail` requests.
-fn build_result(detail: WriteDetail, judged: ConditionResult, number: i64, old: Option<VersionedValue>) -> Written {
+fn build_result(detail: WriteDetail, result: ConditionResult, number: i64, old: Option<VersionedValue>) -> Written {
     let condition_result =
-        ConditionResult { version: judged.version.filter(|_| detail >= WriteDetail::Version), ..judged };
+        ConditionResult { version: result.version.filter(|_| detail >= WriteDetail::Version), ..result };
     let old = old.filter(|_| detail == WriteDetail::OldValue).map(|old| old.value);
     Written { condition_result, number, old, detail }
 }

@@ -39,8 +39,8 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckResult {
         return remove_surplus(cluster, heartbeat, format!("{voters} voters, {wanted} are wanted"));
     }
     if voters < wanted {
-        let why = format!("{voters} of {wanted} voters");
-        return add_voter(cluster, heartbeat, OperatorDraft::new(OperatorKind::Repair, why));
+        let reason = format!("{voters} of {wanted} voters");
+        return add_voter(cluster, heartbeat, OperatorDraft::new(OperatorKind::Repair, reason));
     }
     let lost = shard.voters().filter(|peer| cluster.replacement_reason(heartbeat, peer).is_some());
     let first = lost.min_by(|a, b| by_urgency(cluster, heartbeat, a, b));
@@ -53,7 +53,7 @@ enum RemovalUrgency {
     None,
     Lagging,
     /// The voter is not dead but must be replaced, typically because its store is being drained.
-    Drained,
+    MustReplace,
     /// The voter is unresponsive, but not for long enough to be replaced yet.
     Unresponsive,
     /// The voter is dead and due for replacement.
@@ -66,7 +66,7 @@ fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Remova
     match (is_dead, cluster.replacement_reason(heartbeat, peer)) {
         (true, Some(_)) => RemovalUrgency::Lost,
         (true, None) => RemovalUrgency::Unresponsive,
-        (false, Some(_)) => RemovalUrgency::Drained,
+        (false, Some(_)) => RemovalUrgency::MustReplace,
         (false, None) if !heartbeat.caught_up.contains(&peer.replica) => RemovalUrgency::Lagging,
         (false, None) => RemovalUrgency::None,
     }
@@ -78,8 +78,8 @@ fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Remova
 /// one voter short.
 fn by_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
     let has_new_data_dir = |peer: &Peer| {
-        let seat = cluster.stores.get(&peer.store).map(StoreInfo::name_and_address);
-        cluster.stores.values().any(|new| new.id > peer.store && Some(new.name_and_address()) == seat)
+        let identity = cluster.stores.get(&peer.store).map(StoreInfo::name_and_address);
+        cluster.stores.values().any(|new| new.id > peer.store && Some(new.name_and_address()) == identity)
     };
     match (urgency(cluster, heartbeat, a), urgency(cluster, heartbeat, b)) {
         // `has_new_data_dir` scans all stores, so call it only to break a tie between two lost voters.
@@ -89,8 +89,8 @@ fn by_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer)
 }
 
 fn remove_surplus(cluster: &Cluster, heartbeat: &ShardHeartbeat, reason: String) -> CheckResult {
-    let spare = heartbeat.route.shard.voters().filter(|peer| cluster.may_remove(heartbeat, peer));
-    match spare
+    let removable = heartbeat.route.shard.voters().filter(|peer| cluster.may_remove(heartbeat, peer));
+    match removable
         .min_by(|a, b| by_urgency(cluster, heartbeat, a, b).then_with(|| by_removal_cost(cluster, heartbeat, a, b)))
     {
         Some(peer) => CheckResult::NeedsOperator(OperatorDraft {
@@ -105,8 +105,8 @@ fn check_learner(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, 
     let replica = learner.replica;
     let store = learner.store;
     probe!(Membership, "Prophet finds a learner without an operator");
-    let unheard = || format!("the learner {replica} is on {store}, which is silent");
-    let lost = cluster.replacement_reason(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(unheard));
+    let silent_reason = || format!("the learner {replica} is on {store}, which is silent");
+    let lost = cluster.replacement_reason(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(silent_reason));
     match (lost, is_wanted) {
         (None, true) if heartbeat.caught_up.contains(&replica) => {
             let draft = OperatorDraft::new(OperatorKind::Repair, format!("the learner {replica} has caught up"));
@@ -124,11 +124,11 @@ fn check_learner(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, 
 }
 
 fn replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> CheckResult {
-    let why = cluster.replacement_reason(heartbeat, old).expect("only a voter in trouble is replaced");
+    let reason = cluster.replacement_reason(heartbeat, old).expect("only a voter in trouble is replaced");
     add_voter(
         cluster,
         heartbeat,
-        OperatorDraft { remove: Some(old.replica), ..OperatorDraft::new(OperatorKind::Repair, why) },
+        OperatorDraft { remove: Some(old.replica), ..OperatorDraft::new(OperatorKind::Repair, reason) },
     )
 }
 
@@ -136,14 +136,14 @@ fn replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> C
 /// because selecting a store is expensive in a large cluster, and after a store failure most repairs have to wait for
 /// that limit anyway.
 fn add_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft) -> CheckResult {
-    if let Some(why) = cluster.blocked_by_limit(draft.kind, &draft.reason) {
-        return CheckResult::Blocked(why);
+    if let Some(reason) = cluster.blocked_by_limit(draft.kind, &draft.reason) {
+        return CheckResult::Blocked(reason);
     }
     match cluster.select_store(&heartbeat.route.shard, draft.remove) {
         Ok(store) => CheckResult::NeedsOperator(OperatorDraft { add: Some(store), ..draft }),
-        Err(why) => remove_quarantined_voter(cluster, heartbeat)
+        Err(reason) => remove_quarantined_voter(cluster, heartbeat)
             .or_else(|| remove_superseded_voter(cluster, heartbeat))
-            .unwrap_or(CheckResult::Blocked(format!("{}; {why}", draft.reason))),
+            .unwrap_or(CheckResult::Blocked(format!("{}; {reason}", draft.reason))),
     }
 }
 
@@ -151,9 +151,9 @@ fn add_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft
 /// the shard there.
 fn remove_superseded_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<CheckResult> {
     let voters = || heartbeat.route.shard.voters();
-    let seat = |peer: &Peer| cluster.stores.get(&peer.store).map(StoreInfo::name_and_address);
+    let identity = |peer: &Peer| cluster.stores.get(&peer.store).map(StoreInfo::name_and_address);
     let succeeds = |new: &Peer, old: &Peer| {
-        new.store > old.store && seat(new) == seat(old) && cluster.liveness(heartbeat, new) == Liveness::Live
+        new.store > old.store && identity(new) == identity(old) && cluster.liveness(heartbeat, new) == Liveness::Live
     };
     let mut lost = voters().filter(|peer| urgency(cluster, heartbeat, peer) == RemovalUrgency::Lost);
     let old = lost.find(|old| voters().any(|new| succeeds(new, old)) && cluster.may_remove(heartbeat, old))?;

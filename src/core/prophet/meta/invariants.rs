@@ -51,12 +51,12 @@ impl MetaBeforeCommand {
             self.check_store(store, new);
         }
         let is_same_policy = old.users == new.users && old.header.settings == new.header.settings;
-        invariant!(is_same_policy || self.has_new_policy_stamp(new), "users or settings change without an id");
+        invariant!(is_same_policy || self.has_new_policy_version(new), "users or settings change without an id");
     }
 
     /// Whether the command advanced the policy stamp (the version number of users, settings and drains). Always true at
-    /// cluster versions that have no such stamp. See [`MetaMachine::bump_policy_stamp`].
-    fn has_new_policy_stamp(&self, new: &MetaMachine) -> bool {
+    /// cluster versions that have no such stamp. See [`MetaMachine::bump_policy_version`].
+    fn has_new_policy_version(&self, new: &MetaMachine) -> bool {
         self.machine.header.next_id < new.header.next_id || !migrate::stamps_policy(new.header.version)
     }
 
@@ -68,6 +68,6 @@ impl MetaBeforeCommand {
         invariant!(self.sets_store_state, "{id} becomes {state:?} without a decision");
         invariant!(!old.state.is_gone() || state == StoreState::Removed, "{id} was gone, and becomes {state:?}");
         let is_drain = [old.state, state].contains(&StoreState::Draining);
-        invariant!(!is_drain || self.has_new_policy_stamp(new), "the drain of {id} changes without an id");
+        invariant!(!is_drain || self.has_new_policy_version(new), "the drain of {id} changes without an id");
     }
 }

@@ -29,13 +29,13 @@ impl MetaMachine {
 
     pub(super) fn update_member_addresses(
         &mut self,
-        now: &MemberInfo,
+        updated: &MemberInfo,
         batch: &mut Batch,
     ) -> Result<Reply, EngineError> {
-        let Some(known) = self.members.get(&now.id).filter(|known| known.node == now.node) else {
+        let Some(known) = self.members.get(&updated.id).filter(|known| known.node == updated.node) else {
             return Ok(Reply::NoChange);
         };
-        let member = known.clone().with_addresses_of(now);
+        let member = known.clone().with_addresses_of(updated);
         self.put_row(MEMBER, member.id.0, &member, batch)?;
         self.members.insert(member.id, member);
         Ok(Reply::Done)

@@ -90,7 +90,7 @@ pub struct MetaMachine {
     last_restore_point: Option<u64>,
     /// The cluster's initial shards that are still in their first epoch, indexed by the store of their only replica.
     new_shards: ShardsByStore,
-    /// The number of distinct store locations per label depth, cached from [`locations::count_by_depth`].
+    /// The number of distinct store locations per label depth, cached from [`locations::count_by_label_depth`].
     location_counts: Vec<usize>,
     /// Whether the settings still come from this member's own configuration file, as they do after a migration from
     /// data format 6.
@@ -247,7 +247,7 @@ impl MetaMachine {
     }
 
     fn recount_locations(&mut self) {
-        self.location_counts = locations::count_by_depth(&self.header.settings, &self.stores);
+        self.location_counts = locations::count_by_label_depth(&self.header.settings, &self.stores);
     }
 
     fn allocate_id(&mut self) -> u64 {
@@ -291,21 +291,21 @@ impl Machine for MetaMachine {
             Command::Recover(recovery) => self.recover(recovery, batch),
             Command::SetSetting { key, value } => match self.header.settings.set(&key, &value) {
                 Ok(()) => {
-                    self.bump_policy_stamp();
+                    self.bump_policy_version();
                     Ok(Reply::Done)
                 }
-                Err(why) => Ok(Reply::Refused(why)),
+                Err(reason) => Ok(Reply::Refused(reason)),
             },
             Command::ShareSettings(settings) if self.has_local_settings => {
                 self.header.settings = *settings;
                 self.has_local_settings = false;
-                self.bump_policy_stamp();
+                self.bump_policy_version();
                 self.delete_row(format6::LOCAL_SETTINGS_MARKER, 0, batch).map(|()| Reply::Done)
             }
             Command::ShareSettings(_) => Ok(Reply::NoChange),
             Command::RaiseGeneration(generation) => {
                 self.header.settings.first_generation = generation.max(self.header.settings.first_generation);
-                self.bump_policy_stamp();
+                self.bump_policy_version();
                 Ok(Reply::Done)
             }
             Command::RaiseVersion => {

@@ -35,12 +35,12 @@ impl MetaMachine {
     }
 
     pub(super) fn insert_shard(&mut self, shard: Shard) {
-        let new_on = |shard: &Shard| match shard.peers[..] {
+        let initial_store = |shard: &Shard| match shard.peers[..] {
             [peer] if shard.epoch == Epoch::FIRST => Some(peer.store),
             _ => None,
         };
-        self.new_shards.remove(shard.id, self.shards.get(&shard.id).and_then(new_on));
-        self.new_shards.add(shard.id, new_on(&shard));
+        self.new_shards.remove(shard.id, self.shards.get(&shard.id).and_then(initial_store));
+        self.new_shards.add(shard.id, initial_store(&shard));
         self.unindex_start_key(shard.id);
         self.shards_by_start.insert((shard.range.start.clone(), shard.id));
         self.shards.insert(shard.id, shard);
@@ -95,9 +95,9 @@ impl MetaMachine {
     pub(super) fn put_shards(&mut self, shards: Vec<Shard>, batch: &mut Batch) -> Result<Reply, EngineError> {
         for shard in shards {
             let known = self.shards.get(&shard.id);
-            let is_news =
+            let is_newer =
                 known.is_none_or(|known| known.epoch != shard.epoch && !shard.epoch.is_older_than(known.epoch));
-            if is_news && !self.dropped_shards.contains_key(&shard.id) {
+            if is_newer && !self.dropped_shards.contains_key(&shard.id) {
                 self.confirm_recovery(&shard, batch)?;
                 self.put_row(SHARD, shard.id.0, &shard, batch)?;
                 self.insert_shard(shard);
@@ -127,18 +127,18 @@ impl MetaMachine {
     /// Marks `shard` as recovered from its quorum loss, if the descriptor's epoch shows that. Deletes the record of the
     /// pending recovery once all of its shards are recovered.
     fn confirm_recovery(&mut self, shard: &Shard, batch: &mut Batch) -> Result<(), EngineError> {
-        let is_of =
+        let is_confirmed =
             |target: &Shard| target.id == shard.id && target.epoch.quorum_losses() <= shard.epoch.quorum_losses();
-        let Some(ended) = self.recoveries.values_mut().find(|recovery| recovery.new_shards.iter().any(is_of)) else {
+        let Some(recovery_entry) = self.recoveries.values_mut().find(|recovery| recovery.new_shards.iter().any(is_confirmed)) else {
             return Ok(());
         };
-        ended.new_shards.retain(|target| !is_of(target));
-        let id = ended.shard;
-        let left = ended.clone();
-        if left.new_shards.is_empty() {
+        recovery_entry.new_shards.retain(|target| !is_confirmed(target));
+        let id = recovery_entry.shard;
+        let remaining = recovery_entry.clone();
+        if remaining.new_shards.is_empty() {
             self.recoveries.remove(&id);
             return self.delete_row(RECOVERY, id.0, batch);
         }
-        self.put_row(RECOVERY, id.0, &left, batch)
+        self.put_row(RECOVERY, id.0, &remaining, batch)
     }
 }

@@ -9,9 +9,9 @@ use crate::{
 
 impl MetaMachine {
     /// Returns the lowest value of `version_of` among the stores that are not lost or removed.
-    pub(in crate::prophet) fn lowest_version(&self, of: impl Fn(&StoreInfo) -> ClusterVersion) -> ClusterVersion {
+    pub(in crate::prophet) fn lowest_version(&self, version_of: impl Fn(&StoreInfo) -> ClusterVersion) -> ClusterVersion {
         let in_use = self.stores.values().filter(|store| !store.state.is_gone());
-        in_use.map(of).min().unwrap_or_default()
+        in_use.map(version_of).min().unwrap_or_default()
     }
 
     /// Returns the version that all data directories have reached, if it is newer than the cluster version.
@@ -33,8 +33,8 @@ impl MetaMachine {
         // every node must support that version, including this new one.
         let in_use = self.stores.values().filter(|store| !store.state.is_gone());
         let newest = in_use.map(|store| store.data_dir_version).max().unwrap_or_default().max(self.header.version);
-        if let Some(why) = build_too_old_error(info.build, newest) {
-            return Ok(Reply::Refused(why));
+        if let Some(reason) = build_too_old_error(info.build, newest) {
+            return Ok(Reply::Refused(reason));
         }
         let id = StoreId(self.allocate_id());
         self.put_store(StoreInfo { id, ..info }, batch)?;
@@ -76,15 +76,15 @@ impl MetaMachine {
             return Ok(Reply::NoChange);
         };
         // Check again on apply: the store may have received a replica since the leader validated the command.
-        let holds = || self.shards.values().any(|shard| shard.peer_on(store).is_some());
+        let has_replicas = || self.shards.values().any(|shard| shard.peer_on(store).is_some());
         // Missed heartbeats must not end a drain by marking the store Down.
-        let by_itself = info.state == StoreState::Draining && state == StoreState::Down;
-        let returns = info.state == StoreState::Lost && state != StoreState::Removed;
-        if state == StoreState::Removed && holds() || by_itself || returns {
+        let ends_drain = info.state == StoreState::Draining && state == StoreState::Down;
+        let revives_lost_store = info.state == StoreState::Lost && state != StoreState::Removed;
+        if state == StoreState::Removed && has_replicas() || ends_drain || revives_lost_store {
             return Ok(Reply::NoChange);
         }
         if [info.state, state].contains(&StoreState::Draining) {
-            self.bump_policy_stamp();
+            self.bump_policy_version();
         }
         self.put_store(StoreInfo { state, ..info }, batch)?;
         Ok(Reply::Done)

@@ -28,7 +28,7 @@ impl MetaMachine {
 
     /// Advances the policy stamp: the version number by which nodes tell which cached copy of the users, settings and
     /// drains is newer. The id counter serves as that number, so this consumes an id.
-    pub(super) fn bump_policy_stamp(&mut self) {
+    pub(super) fn bump_policy_version(&mut self) {
         if migrate::stamps_policy(self.version()) {
             self.allocate_id();
         }
@@ -76,12 +76,12 @@ impl MetaMachine {
     /// after Prophet has lost its quorum, when this member may have missed updates.
     pub(in crate::prophet) fn merge_knowledge(
         &mut self,
-        heard: ClusterKnowledge,
+        from_nodes: ClusterKnowledge,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let mut known = self.knowledge();
-        probe!(Recovery, heard.stamp() > known.stamp(), "a member of Prophet that goes on alone gets a newer policy");
-        known.merge(heard);
+        probe!(Recovery, from_nodes.stamp() > known.stamp(), "a member of Prophet that goes on alone gets a newer policy");
+        known.merge(from_nodes);
         let ClusterKnowledge { stores, mut shards, version, policy, .. } = known;
         self.header.version = version;
         let is_draining = |store: &StoreInfo| match &policy {

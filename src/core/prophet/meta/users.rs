@@ -13,8 +13,8 @@ const PREFIX_BYTES_MAX: usize = 4096;
 
 impl MetaMachine {
     pub(super) fn put_user(&mut self, user: User, batch: &mut Batch) -> Result<Reply, EngineError> {
-        if let Some(why) = validation_error(&user) {
-            return Ok(Reply::Refused(why));
+        if let Some(reason) = validation_error(&user) {
+            return Ok(Reply::Refused(reason));
         }
         let mut users = self.users.clone();
         users.retain(|known| known.name != user.name);
@@ -30,7 +30,7 @@ impl MetaMachine {
         let Some(user) = self.users.iter().find(|known| known.name == name) else { return Ok(no_such_user(name)) };
         match user.clone().apply_edit(edit) {
             Ok(edited) => self.put_user(edited, batch),
-            Err(why) => Ok(Reply::Refused(why)),
+            Err(reason) => Ok(Reply::Refused(reason)),
         }
     }
 
@@ -52,7 +52,7 @@ impl MetaMachine {
         }
         self.put_row(USERS, 0, &users, batch)?;
         self.users = users;
-        self.bump_policy_stamp();
+        self.bump_policy_version();
         Ok(Reply::Done)
     }
 }
@@ -62,8 +62,8 @@ fn no_such_user(name: &str) -> Reply {
 }
 
 fn validation_error(user: &User) -> Option<String> {
-    let is_named = User::is_valid_name(&user.name);
-    if !is_named || user.name == "default" {
+    let has_valid_name = User::is_valid_name(&user.name);
+    if !has_valid_name || user.name == "default" {
         let valid = format!("{}, but not \"default\"", User::VALID_NAMES);
         return Some(format!("the name {:?}: {valid}", user.name));
     }
@@ -71,6 +71,6 @@ fn validation_error(user: &User) -> Option<String> {
     // Count the user's etcd keyspace towards the limit on prefixes, as older builds do, because all members must reject
     // the same commands.
     let counted = user.grants.len() + usize::from(user.keyspace.is_some());
-    let is_over = is_long || counted > GRANTS_MAX;
-    is_over.then(|| format!("{GRANTS_MAX} prefixes of {PREFIX_BYTES_MAX} bytes are valid"))
+    let exceeds_limits = is_long || counted > GRANTS_MAX;
+    exceeds_limits.then(|| format!("{GRANTS_MAX} prefixes of {PREFIX_BYTES_MAX} bytes are valid"))
 }

@@ -56,18 +56,18 @@ impl Prophet {
             return;
         }
         let leader = self.leader.get_mut();
-        let started_at = leader.recovery_round().map_or(self.now, |search| search.started_at);
+        let started_at = leader.recovery_round().map_or(self.now, |round| round.started_at);
         if leader.recovery_round().is_none() {
             leader.replace_recovery_round(Some(RecoveryRound { started_at, ..RecoveryRound::default() }));
         }
         // Wait long enough for every store to report which shards it leads, and which of its replicas have no leader.
-        let promised = self.leader.view().stores.values().map(|heard| heard.info.silence_max()).max();
-        if self.now.since(started_at) < self.warmup_timeout().max(promised.unwrap_or_default()) {
+        let longest_silence = self.leader.view().stores.values().map(|report| report.info.silence_max()).max();
+        if self.now.since(started_at) < self.warmup_timeout().max(longest_silence.unwrap_or_default()) {
             return;
         }
         let is_confirmed = self.pending_recoveries().next().is_none();
         let last = self.leader.get_mut().replace_recovery_round(None).expect("it was made above");
-        self.report_overdue(&last);
+        self.report_stalled_recoveries(&last);
         let RecoveryPlan { recoveries, blocked, without_quorum, gaps, is_done } = self.plan_recoveries(&last);
         // Keep asking the stores whether they have data of the shards that are about to be recreated. A store that is
         // asked about a shard and lacks it ignores vote requests for that shard, so the old replicas cannot elect a
@@ -76,9 +76,9 @@ impl Prophet {
         let pending_targets: Vec<_> = orders.flat_map(|recovery| &recovery.new_shards).cloned().collect();
         // Ask the stores about all shards without a quorum at once. The recoveries of two shards may wait for each
         // other, and can then proceed only if the stores report on both in the same round.
-        let mut sought = without_quorum;
-        sought.extend(blocked.iter().map(|(shard, _)| *shard).chain(pending_targets.iter().map(|shard| shard.id)));
-        let queried_shards = sought.into_iter().collect();
+        let mut to_query = without_quorum;
+        to_query.extend(blocked.iter().map(|(shard, _)| *shard).chain(pending_targets.iter().map(|shard| shard.id)));
+        let queried_shards = to_query.into_iter().collect();
         let next = RecoveryRound {
             started_at: self.now,
             queried_shards,
@@ -144,13 +144,13 @@ impl Prophet {
     pub(super) fn has_surviving_quorum(&self, shard: &Shard) -> bool {
         let is_in_use =
             |store| self.meta().is_some_and(|meta| meta.stores().contains_key(&store)) && !self.is_store_gone(store);
-        let is_left = |peer: &&Peer| {
+        let survives = |peer: &&Peer| {
             !self.predates_restore(peer)
                 && is_in_use(peer.store)
                 && !self.has_recovery_failed(shard.id, peer.store)
                 && !self.has_replica_moved(shard.id, peer)
         };
-        2 * shard.voters().filter(is_left).count() > shard.voters().count()
+        2 * shard.voters().filter(survives).count() > shard.voters().count()
     }
 
     /// Whether the shard's descriptor may have missed replica moves: Prophet has recovered from a quorum loss, and the
@@ -170,7 +170,7 @@ impl Prophet {
                     .view()
                     .stores
                     .get(&peer.store)
-                    .is_some_and(|heard| heard.shards_without_data.contains(&shard.id))
+                    .is_some_and(|report| report.shards_without_data.contains(&shard.id))
         };
         2 * shard.voters().filter(lacks).count() >= shard.voters().count()
     }
@@ -178,42 +178,42 @@ impl Prophet {
     /// Whether a store was told to recreate `shard` from a replica in a restored volume snapshot, and has not done so
     /// yet. Prophet must not plan a second recovery meanwhile. That would invalidate the first, which may take over the
     /// replica's rows at any moment, and the rows would be lost.
-    fn awaits_restored_rows(&self, shard: &Shard) -> bool {
+    fn has_pending_recovery_from_restore(&self, shard: &Shard) -> bool {
         let Some(order) =
             self.pending_recoveries().find(|order| order.new_shards.iter().any(|target| target.id == shard.id))
         else {
             return false;
         };
-        let heard = self.leader.view().stores.get(&order.new_shards[0].peers[0].store);
+        let report = self.leader.view().stores.get(&order.new_shards[0].peers[0].store);
         self.meta().is_some_and(|meta| meta.predates_restore(order.replica))
-            && heard.is_some_and(|heard| heard.leaderless.iter().any(|own| own.replica == order.replica))
+            && report.is_some_and(|report| report.leaderless.iter().any(|replica| replica.replica == order.replica))
     }
 
     /// Whether the shard's descriptor may be stale, and the store of `peer` has reported that it does not have that
     /// replica.
     fn has_replica_moved(&self, shard: ShardId, peer: &Peer) -> bool {
         self.may_have_stale_peers(shard)
-            && self.leader.view().stores.get(&peer.store).is_some_and(|heard| {
-                let mut replicas = heard.leaderless.iter();
-                heard.shards_without_data.contains(&shard)
-                    || replicas.any(|own| own.shard.id == shard && own.replica != peer.replica)
+            && self.leader.view().stores.get(&peer.store).is_some_and(|report| {
+                let mut replicas = report.leaderless.iter();
+                report.shards_without_data.contains(&shard)
+                    || replicas.any(|replica| replica.shard.id == shard && replica.replica != peer.replica)
             })
     }
 
     /// Whether `store` has quarantined the replica from whose data the shard was to be recreated after its quorum loss.
     fn has_recovery_failed(&self, shard: ShardId, store: StoreId) -> bool {
-        let Some(heard) = self.leader.view().stores.get(&store).filter(|heard| !heard.quarantined.is_empty()) else {
+        let Some(report) = self.leader.view().stores.get(&store).filter(|report| !report.quarantined.is_empty()) else {
             return false;
         };
         let mut recoveries = self.meta().into_iter().flat_map(|meta| meta.recoveries());
         recoveries.any(|recovery| {
-            let is_open = recovery.new_shards.iter().any(|target| target.id == shard && !self.is_recovered(target));
-            is_open && heard.quarantined.contains(&(recovery.shard, recovery.replica))
+            let is_unfinished = recovery.new_shards.iter().any(|target| target.id == shard && !self.is_recovered(target));
+            is_unfinished && report.quarantined.contains(&(recovery.shard, recovery.replica))
         })
     }
 
     pub(super) fn had_leader_since(&self, shard: ShardId, since: Instant) -> bool {
-        self.leader.view().shard_heartbeat_times.get(&shard).is_some_and(|heard| *heard >= since)
+        self.leader.view().shard_heartbeat_times.get(&shard).is_some_and(|heard_at| *heard_at >= since)
     }
 
     /// Returns the unfinished recoveries from a quorum loss: those that recreate a shard for which no leader has
@@ -226,24 +226,24 @@ impl Prophet {
     /// Returns the shards for which the stores must report whether they have data, so that Prophet can plan their
     /// recovery after a quorum loss.
     pub(super) fn queried_shards(&self) -> Vec<ShardId> {
-        self.leader.get().recovery_round().map_or_else(Vec::new, |search| {
-            let is_open =
-                |shard: &ShardId| self.is_being_recovered(*shard) || !self.had_leader_since(*shard, search.started_at);
-            search.queried_shards.iter().copied().filter(is_open).collect()
+        self.leader.get().recovery_round().map_or_else(Vec::new, |round| {
+            let is_unfinished =
+                |shard: &ShardId| self.is_being_recovered(*shard) || !self.had_leader_since(*shard, round.started_at);
+            round.queried_shards.iter().copied().filter(is_unfinished).collect()
         })
     }
 
     /// Whether an unfinished recovery from a quorum loss recreates `shard`, or takes its data from a replica of
     /// `shard`.
     pub(super) fn is_being_recovered(&self, shard: ShardId) -> bool {
-        let is_open = |target: &Shard| target.id == shard && !self.is_recovered(target);
-        self.pending_recoveries().any(|recovery| recovery.shard == shard || recovery.new_shards.iter().any(is_open))
+        let is_unfinished = |target: &Shard| target.id == shard && !self.is_recovered(target);
+        self.pending_recoveries().any(|recovery| recovery.shard == shard || recovery.new_shards.iter().any(is_unfinished))
     }
 
     /// Whether a leader has reported the shard with its post-recovery epoch.
     fn is_recovered(&self, target: &Shard) -> bool {
-        let heard = self.leader.view().shards.get(&target.id);
-        heard.is_some_and(|heard| heard.route.shard.epoch.quorum_losses() >= target.epoch.quorum_losses())
+        let heartbeat = self.leader.view().shards.get(&target.id);
+        heartbeat.is_some_and(|heartbeat| heartbeat.route.shard.epoch.quorum_losses() >= target.epoch.quorum_losses())
     }
 
     /// Returns the recoveries that `store` must execute, each of which recreates shards that have lost their quorum.
@@ -251,7 +251,7 @@ impl Prophet {
         let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
         let is_due =
             |shard: &Shard| shard.peer_on(store).is_some() && !self.is_recovered(shard) && !self.is_superseded(shard);
-        let withheld = || self.leader.get().recovery_round().into_iter().flat_map(|search| &search.withheld);
+        let withheld = || self.leader.get().recovery_round().into_iter().flat_map(|round| &round.withheld);
         let due = all.filter(|recovery| recovery.new_shards.iter().any(is_due));
         due.filter(|recovery| withheld().all(|withheld| withheld.order != **recovery)).cloned().collect()
     }

@@ -51,22 +51,22 @@ struct RecoveryDraft {
 
 impl Prophet {
     /// Plans recoveries for all shards that have lost their quorum and reported no leader during `round`.
-    pub(super) fn plan_recoveries(&mut self, search: &RecoveryRound) -> RecoveryPlan {
+    pub(super) fn plan_recoveries(&mut self, round: &RecoveryRound) -> RecoveryPlan {
         let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return RecoveryPlan::default() };
         let emptiest = cluster.usable_stores().min_by(|a, b| cluster.load_score(*a).total_cmp(&cluster.load_score(*b)));
         let has_reported = |store: &StoreId| {
-            self.leader.view().stores.get(store).is_some_and(|heard| heard.received_at >= search.started_at)
+            self.leader.view().stores.get(store).is_some_and(|reported| reported.received_at >= round.started_at)
         };
         let in_use = || meta.stores().values().filter(|store| !store.state.is_gone());
         let silent: Vec<_> = in_use().filter(|store| !has_reported(&store.id)).collect();
-        let heard: Vec<_> =
+        let reported: Vec<_> =
             in_use().filter_map(|store| Some((store.id, self.leader.view().stores.get(&store.id)?))).collect();
         let reports: Vec<_> =
-            heard.iter().flat_map(|(store, heard)| heard.leaderless.iter().map(|replica| (*store, replica))).collect();
+            reported.iter().flat_map(|(store, reported)| reported.leaderless.iter().map(|replica| (*store, replica))).collect();
         let led = self.leader.view().shards.values().map(|heartbeat| &heartbeat.route.shard);
-        let refused = self.shards_to_replan(search);
-        let is_refused = |shard: &Shard| refused.iter().any(|target| target.id == shard.id);
-        let known = meta.shards().values().filter(|shard| !is_refused(shard)).chain(&refused);
+        let to_replan = self.shards_to_replan(round);
+        let needs_replan = |shard: &Shard| to_replan.iter().any(|target| target.id == shard.id);
+        let known = meta.shards().values().filter(|shard| !needs_replan(shard)).chain(&to_replan);
         let Layout { shards, gaps } =
             Layout::new(known.chain(led).chain(reports.iter().map(|(_, replica)| &replica.shard)));
         let mut plan = RecoveryPlan::default();
@@ -74,46 +74,46 @@ impl Prophet {
         let mut without_data = VecDeque::new();
         // `undecided` collects the key ranges whose recovery cannot be planned yet. A replica that missed a split may
         // hold their only rows, so no other recovery may consume that replica.
-        let mut open = Vec::new();
+        let mut undecided = Vec::new();
         let mut without_quorum = BTreeSet::new();
-        let mut left = LeftNeighbour::HasLeader;
+        let mut previous = LeftNeighbour::HasLeader;
         for shard in &shards {
-            let own =
+            let state =
                 if shard.epoch.quorum_losses() > 0 { LeftNeighbour::QuorumLost } else { LeftNeighbour::HasLeader };
-            let before = left;
-            left = own;
-            if self.had_leader_since(shard.id, search.started_at) {
+            let left_neighbour = previous;
+            previous = state;
+            if self.had_leader_since(shard.id, round.started_at) {
                 continue;
             }
             // A shard that was merged away can reappear among the descriptors, if the neighbour that absorbed it lost
             // its quorum and was recovered from a replica that predates the merge. The merged shard must then be
             // recovered too.
-            let is_absorbed = before == LeftNeighbour::QuorumLost
+            let is_absorbed = left_neighbour == LeftNeighbour::QuorumLost
                 && self.lacks_replica_quorum(shard)
-                && !self.awaits_restored_rows(shard);
+                && !self.has_pending_recovery_from_restore(shard);
             let is_merged = meta.dropped_start_key(shard.id).is_some() || is_absorbed;
-            if self.has_surviving_quorum(shard) && !is_refused(shard) && !is_merged {
-                left = LeftNeighbour::NoLeader;
+            if self.has_surviving_quorum(shard) && !needs_replan(shard) && !is_merged {
+                previous = LeftNeighbour::NoLeader;
                 if self.may_have_stale_peers(shard.id) {
                     plan.blocked.push((shard.id, "no leader has reported it since Prophet's recovery".into()));
-                    open.push(shard.range.clone());
-                } else if before == LeftNeighbour::QuorumLost {
+                    undecided.push(shard.range.clone());
+                } else if left_neighbour == LeftNeighbour::QuorumLost {
                     plan.blocked.push((shard.id, "no leader reports it, and a lost shard may have absorbed it".into()));
                 }
                 continue;
             }
-            left = LeftNeighbour::QuorumLost;
+            previous = LeftNeighbour::QuorumLost;
             without_quorum.insert(shard.id);
-            if before == LeftNeighbour::NoLeader {
-                let why =
+            if left_neighbour == LeftNeighbour::NoLeader {
+                let reason =
                     "its majority is lost, and the shard before it, which may have absorbed it, has no leader yet";
-                plan.blocked.push((shard.id, why.into()));
+                plan.blocked.push((shard.id, reason.into()));
                 continue;
             }
             let best = most_up_to_date(reports.iter().copied().filter(|(_, replica)| replica.shard.id == shard.id));
-            if let Some(why) = self.recovery_blocker(shard, best.is_some(), &silent, &heard) {
-                plan.blocked.push((shard.id, format!("its majority is lost, and {why}")));
-                open.extend(best.is_none().then(|| shard.range.clone()));
+            if let Some(reason) = self.recovery_blocker(shard, best.is_some(), &silent, &reported) {
+                plan.blocked.push((shard.id, format!("its majority is lost, and {reason}")));
+                undecided.extend(best.is_none().then(|| shard.range.clone()));
                 continue;
             }
             match best {
@@ -131,26 +131,26 @@ impl Prophet {
         if plan
             .blocked
             .iter()
-            .any(|(shard, _)| !without_quorum.contains(shard) && !search.queried_shards.contains(shard))
+            .any(|(shard, _)| !without_quorum.contains(shard) && !round.queried_shards.contains(shard))
         {
             let waiting = drafts.iter().flat_map(|draft: &RecoveryDraft| &draft.shards).chain(&without_data);
             plan.blocked
                 .extend(waiting.map(|shard| (shard.id, "its majority is lost, and the stores are asked".into())));
             return plan;
         }
-        let has_told_all =
-            |heard: &ReportedStore| heard.leaderless.len().max(heard.orphaned_ranges.len()) < LeaderlessReplica::MAX;
-        let is_complete = silent.is_empty() && heard.iter().all(|(_, heard)| has_told_all(heard));
+        let is_report_complete =
+            |reported: &ReportedStore| reported.leaderless.len().max(reported.orphaned_ranges.len()) < LeaderlessReplica::MAX;
+        let is_complete = silent.is_empty() && reported.iter().all(|(_, reported)| is_report_complete(reported));
         plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
         for range in gaps {
             // Treat a key range without a known shard as lost only if the previous round found it too. Otherwise it may
             // belong to a newly split shard, which reports within one round.
             match is_complete
-                && search.gaps.contains(&range)
-                && !self.leader.view().merges.has_dropped_leader_in(&range, search.started_at)
+                && round.gaps.contains(&range)
+                && !self.leader.view().merges.has_merged_shard_reported_in(&range, round.started_at)
             {
                 true => without_data.push_back(placeholder_shard(range, &shards)),
-                false => open.push(range),
+                false => undecided.push(range),
             }
         }
         // A replica that missed a split cannot provide a recovery's data if its own shard still has a quorum. That
@@ -159,16 +159,16 @@ impl Prophet {
         let members: BTreeSet<_> = kept.flat_map(|shard| &shard.peers).map(|peer| peer.replica).collect();
         let (lagging, mut sources): (Vec<_>, Vec<_>) =
             reports.iter().copied().partition(|(_, replica)| members.contains(&replica.replica));
-        sources.extend(heard.iter().flat_map(|(store, heard)| heard.orphaned_ranges.iter().map(|rows| (*store, rows))));
+        sources.extend(reported.iter().flat_map(|(store, reported)| reported.orphaned_ranges.iter().map(|rows| (*store, rows))));
         let mut empty = Vec::new();
         while let Some(mut shard) = without_data.pop_front() {
             if let Some((store, _)) = lagging.iter().find(|(_, replica)| replica.shard.range.overlaps(&shard.range)) {
                 // A range without a known shard has no id under which to list it as blocked.
                 if !shard.peers.is_empty() {
-                    let why = format!("{} has its rows in a replica that has yet to catch up", self.store_name(*store));
-                    plan.blocked.push((shard.id, format!("its majority is lost, and {why}")));
+                    let reason = format!("{} has its rows in a replica that has yet to catch up", self.store_name(*store));
+                    plan.blocked.push((shard.id, format!("its majority is lost, and {reason}")));
                 }
-                open.push(shard.range);
+                undecided.push(shard.range);
                 continue;
             }
             let (best, rest) = choose_source(&sources, &shard.range);
@@ -182,8 +182,8 @@ impl Prophet {
                 None => {}
             }
         }
-        let has_open_rows =
-            |replica: &&LeaderlessReplica| open.iter().any(|range| range.overlaps(&replica.shard.range));
+        let has_undecided_rows =
+            |replica: &&LeaderlessReplica| undecided.iter().any(|range| range.overlaps(&replica.shard.range));
         // The replicas of one shard may provide the data for several recoveries, but Prophet stores only one pending
         // recovery per source shard, so they run one at a time. The source shard's own recovery must come last, because
         // it makes that shard's other replicas discard their logs.
@@ -194,7 +194,7 @@ impl Prophet {
         drafts.reverse();
         drafts.retain(|draft| busy.insert(draft.source.shard.id));
         empty.retain(|shard| !busy.contains(&shard.id));
-        let needed = reports.iter().map(|(_, replica)| *replica).filter(has_open_rows);
+        let needed = reports.iter().map(|(_, replica)| *replica).filter(has_undecided_rows);
         // Do not recover from a replica that a blocked shard may still need. A recovery destroys its source replica,
         // and keeps the remaining rows only as an orphaned range, without the raft log.
         let waiting = plan.blocked.iter().map(|(shard, _)| *shard);
@@ -212,7 +212,7 @@ impl Prophet {
         shard: &Shard,
         has_data: bool,
         silent: &[&StoreInfo],
-        heard: &[(StoreId, &ReportedStore)],
+        reported: &[(StoreId, &ReportedStore)],
     ) -> Option<String> {
         // Do not wait for a Down store whose replicas have all been replaced, unless no other copy of the shard is
         // known. In that case even a stale copy on that store is valuable.
@@ -221,7 +221,7 @@ impl Prophet {
         if let Some(store) = silent.iter().find(is_needed) {
             return Some(format!("{} was not given up, and does not answer", store.full_name()));
         }
-        let (store, _) = heard.iter().find(|(store, heard)| may_have_data(shard, *store, heard, has_data))?;
+        let (store, _) = reported.iter().find(|(store, reported)| may_have_data(shard, *store, reported, has_data))?;
         Some(format!("{} may have data of it, and is asked", self.store_name(*store)))
     }
 
@@ -305,9 +305,9 @@ fn add_to_draft(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source: &Leader
 
 /// Whether the store may have data for the shard that it has not reported yet. If another copy is already known
 /// (`is_known`), only a store that hosts one of the shard's current replicas, and has not quarantined it, counts.
-fn may_have_data(shard: &Shard, store: StoreId, heard: &ReportedStore, is_known: bool) -> bool {
-    let has_reported = heard.shards_without_data.contains(&shard.id)
-        || heard.leaderless.iter().any(|other| other.shard.id == shard.id);
-    let is_quarantined = || heard.quarantined.iter().any(|(id, _)| *id == shard.id);
+fn may_have_data(shard: &Shard, store: StoreId, reported: &ReportedStore, is_known: bool) -> bool {
+    let has_reported = reported.shards_without_data.contains(&shard.id)
+        || reported.leaderless.iter().any(|other| other.shard.id == shard.id);
+    let is_quarantined = || reported.quarantined.iter().any(|(id, _)| *id == shard.id);
     !has_reported && (!is_known || shard.peer_on(store).is_some() && !is_quarantined())
 }

@@ -18,8 +18,8 @@ impl Prophet {
     /// another shard that has reported a leader.
     pub(super) fn withheld_orders(&self) -> Vec<WithheldOrder> {
         let starts: BTreeSet<_> =
-            self.leader.view().shards.values().map(|heard| &heard.route.shard.range.start).collect();
-        let cut = |target: &Shard| {
+            self.leader.view().shards.values().map(|heartbeat| &heartbeat.route.shard.range.start).collect();
+        let trim = |target: &Shard| {
             let KeyRange { start, end } = &target.range;
             let next = starts.range::<&Vec<u8>, _>(start..).copied().find(|next| *next != start);
             let end = next.filter(|next| target.range.contains(next)).unwrap_or(end);
@@ -28,7 +28,7 @@ impl Prophet {
         self.pending_recoveries()
             .map(|order| WithheldOrder {
                 order: order.clone(),
-                trimmed_shards: order.new_shards.iter().map(cut).collect(),
+                trimmed_shards: order.new_shards.iter().map(trim).collect(),
             })
             .filter(|WithheldOrder { order, trimmed_shards }| order.new_shards != *trimmed_shards)
             .collect()
@@ -36,20 +36,20 @@ impl Prophet {
 
     /// Returns the shards whose recovery must be planned again, because the first plan included keys that had been
     /// split off. Each shard is trimmed to exclude those keys.
-    pub(super) fn shards_to_replan(&self, search: &RecoveryRound) -> Vec<Shard> {
-        let void = search.withheld.iter().filter(|withheld| self.is_unexecuted(&withheld.order, search));
-        void.flat_map(|withheld| &withheld.trimmed_shards).filter(|shard| !self.is_superseded(shard)).cloned().collect()
+    pub(super) fn shards_to_replan(&self, round: &RecoveryRound) -> Vec<Shard> {
+        let unexecuted = round.withheld.iter().filter(|withheld| self.is_unexecuted(&withheld.order, round));
+        unexecuted.flat_map(|withheld| &withheld.trimmed_shards).filter(|shard| !self.is_superseded(shard)).cloned().collect()
     }
 
     /// Whether the target store's heartbeat shows that it has not executed the recovery `order`. Only heartbeats from
     /// the second half of `round` count, since the order may have been in flight when the round began.
-    fn is_unexecuted(&self, order: &Recovery, search: &RecoveryRound) -> bool {
-        let heard = self.leader.view().stores.get(&order.new_shards[0].peers[0].store);
-        heard.filter(|heard| self.now.since(heard.received_at) < self.now.since(search.started_at) / 2).is_some_and(
-            |heard| {
+    fn is_unexecuted(&self, order: &Recovery, round: &RecoveryRound) -> bool {
+        let report = self.leader.view().stores.get(&order.new_shards[0].peers[0].store);
+        report.filter(|report| self.now.since(report.received_at) < self.now.since(round.started_at) / 2).is_some_and(
+            |report| {
                 let has_source =
-                    heard.leaderless.iter().chain(&heard.orphaned_ranges).any(|own| own.replica == order.replica);
-                has_source || order.replica.is_none() && heard.shards_without_data.contains(&order.shard)
+                    report.leaderless.iter().chain(&report.orphaned_ranges).any(|replica| replica.replica == order.replica);
+                has_source || order.replica.is_none() && report.shards_without_data.contains(&order.shard)
             },
         )
     }
@@ -62,19 +62,19 @@ impl Prophet {
 
     /// Reports to the administrator the shard recoveries that their stores have failed to execute during the whole
     /// `round`.
-    pub(super) fn report_overdue(&mut self, search: &RecoveryRound) {
-        for target in &search.pending_targets {
+    pub(super) fn report_stalled_recoveries(&mut self, round: &RecoveryRound) {
+        for target in &round.pending_targets {
             let shard = target.id;
             let store = target.peers[0].store;
             if self.is_recovered(target) || self.is_superseded(target) || self.is_store_gone(store) {
                 continue;
             }
-            let why = format!(
+            let reason = format!(
                 "its majority is lost, and {} has not carried out the recovery; start that node, or look into its log",
                 self.store_name(store)
             );
-            if self.leader.view_mut().blocked.insert(shard, why.clone()).as_ref() != Some(&why) {
-                self.record_decision(format!("{shard} waits: {why}"));
+            if self.leader.view_mut().blocked.insert(shard, reason.clone()).as_ref() != Some(&reason) {
+                self.record_decision(format!("{shard} waits: {reason}"));
             }
         }
     }

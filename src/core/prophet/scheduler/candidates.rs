@@ -34,12 +34,12 @@ impl TargetCandidates {
         let one_of_each = |labels: usize| {
             let mut covered = BTreeSet::new();
             let is_first = |TargetStore { store, .. }: &TargetStore| {
-                let place: Vec<_> = cluster.location_of(*store).take(labels).collect();
-                let kind = (place, cluster.view.stores.get(store).map(|heard| heard.info.capacity));
+                let location: Vec<_> = cluster.location_of(*store).take(labels).collect();
+                let group = (location, cluster.view.stores.get(store).map(|report| report.info.capacity));
                 if cluster.space_level_after_add(*store, cluster.settings.shard_capacity) == SpaceLevel::Ample {
-                    covered.insert(kind)
+                    covered.insert(group)
                 } else {
-                    !covered.contains(&kind)
+                    !covered.contains(&group)
                 }
             };
             all.iter().copied().filter(is_first).collect()
@@ -59,6 +59,6 @@ impl TargetCandidates {
 
     /// Returns the lowest load of any candidate, or `None` if there are no candidates.
     pub fn lowest_load(&self) -> Option<f64> {
-        self.by_label_depth.last()?.first().map(|taker| taker.load)
+        self.by_label_depth.last()?.first().map(|target| target.load)
     }
 }

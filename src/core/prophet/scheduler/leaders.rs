@@ -15,9 +15,9 @@ use crate::{
 };
 
 /// Returns the next leader transfer, if one is needed.
-pub fn schedule(cluster: &Cluster, search: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
+pub fn schedule(cluster: &Cluster, scan: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
     let counts = leader_counts(cluster);
-    evict_leader(cluster, &counts).or_else(|| balance_leader_counts(cluster, &counts, search))
+    evict_leader(cluster, &counts).or_else(|| balance_leader_counts(cluster, &counts, scan))
 }
 
 /// Returns a transfer that moves a leader from a store that is unfit to lead to a fitter one. Starts with the least fit
@@ -27,7 +27,7 @@ fn evict_leader(cluster: &Cluster, counts: &BTreeMap<StoreId, f64>) -> Option<(S
     let unfit = cluster.view.stores.keys().copied().filter(|store| cluster.leader_penalty(*store) > least);
     let moves =
         unfit.filter_map(|store| Some((cluster.leader_penalty(store), evict_leader_from(cluster, counts, store)?)));
-    moves.min_by_key(|(handicap, (shard, _))| (Reverse(*handicap), *shard)).map(|(_, found)| found)
+    moves.min_by_key(|(penalty, (shard, _))| (Reverse(*penalty), *shard)).map(|(_, found)| found)
 }
 
 fn evict_leader_from(
@@ -35,7 +35,7 @@ fn evict_leader_from(
     counts: &BTreeMap<StoreId, f64>,
     source: StoreId,
 ) -> Option<(ShardId, OperatorDraft)> {
-    let handicap = cluster.leader_penalty(source);
+    let penalty = cluster.leader_penalty(source);
     cluster.view.led_by(source).find_map(|heartbeat| {
         let shard = &heartbeat.route.shard;
         if cluster.view.operators.get(shard.id).is_some() {
@@ -46,12 +46,12 @@ fn evict_leader_from(
             own if cluster.view.slow_detector.is_suspect(peer.store) => own.max(LeaderPenalty::Slow),
             own => own,
         };
-        let may_lead = |peer: &&Peer| heartbeat.caught_up.contains(&peer.replica) && rank(peer) < handicap;
+        let may_lead = |peer: &&Peer| heartbeat.caught_up.contains(&peer.replica) && rank(peer) < penalty;
         let successors = shard.voters().filter(may_lead).filter_map(|peer| Some((counts.get(&peer.store)?, peer)));
         let (_, successor) = successors
             .min_by(|a, b| rank(a.1).cmp(&rank(b.1)).then(a.0.total_cmp(b.0)).then(a.1.store.cmp(&b.1.store)))?;
-        let better = if handicap == LeaderPenalty::Full { "has space" } else { "is fitter to lead" };
-        let reason = format!("{}, and {} {better}", handicap.describe(source), successor.store);
+        let better = if penalty == LeaderPenalty::Full { "has space" } else { "is fitter to lead" };
+        let reason = format!("{}, and {} {better}", penalty.describe(source), successor.store);
         Some((
             shard.id,
             OperatorDraft {
@@ -65,14 +65,14 @@ fn evict_leader_from(
 fn balance_leader_counts(
     cluster: &Cluster,
     counts: &BTreeMap<StoreId, f64>,
-    search: &mut StoreScan,
+    scan: &mut StoreScan,
 ) -> Option<(ShardId, OperatorDraft)> {
     let gap = tolerated_gap(counts);
     let least = counts.values().copied().min_by(f64::total_cmp)?;
-    let mut sources: Vec<_> = counts.iter().filter(|(_, many)| **many - least > gap).collect();
+    let mut sources: Vec<_> = counts.iter().filter(|(_, source_count)| **source_count - least > gap).collect();
     sources.sort_by(|a, b| b.1.total_cmp(a.1).then(a.0.cmp(b.0)));
     let sources = sources.into_iter().map(|(store, _)| (*store, cluster.view.load(*store).replicas));
-    search.find(sources, |source| pick_transfer_from(cluster, counts, source, gap))
+    scan.find(sources, |source| pick_transfer_from(cluster, counts, source, gap))
 }
 
 /// Returns the transfer of one leader from `source` to the eligible store with the fewest leaders.
@@ -82,22 +82,22 @@ fn pick_transfer_from(
     source: StoreId,
     gap: f64,
 ) -> Option<(ShardId, OperatorDraft)> {
-    let many = *counts.get(&source)?;
+    let source_count = *counts.get(&source)?;
     // After the transfer, the source must still have at least as many leaders as the target.
-    let fewer = |target| {
+    let eligible_count = |target| {
         counts
             .get(&target)
             .copied()
-            .filter(|few| many - few > gap && cluster.leader_move_blocker(source, target).is_none())
+            .filter(|target_count| source_count - target_count > gap && cluster.leader_move_blocker(source, target).is_none())
     };
     let successors = cluster.view.led_by(source).flat_map(|heartbeat| {
         let fit = heartbeat.route.shard.peers.iter().filter(move |peer| heartbeat.caught_up.contains(&peer.replica));
-        fit.filter_map(move |peer| Some((fewer(peer.store)?, peer, heartbeat)))
+        fit.filter_map(move |peer| Some((eligible_count(peer.store)?, peer, heartbeat)))
     });
     let successors = successors.filter(|(.., heartbeat)| is_movable(cluster, heartbeat));
     let successors = successors.filter(|(.., heartbeat)| !cluster.view.traffic.is_busy(heartbeat.route.shard.id));
-    let (few, successor, heartbeat) = successors.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.store.cmp(&b.1.store)))?;
-    let reason = format!("{source} leads {many} shards, {} leads {few}", successor.store);
+    let (target_count, successor, heartbeat) = successors.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.store.cmp(&b.1.store)))?;
+    let reason = format!("{source} leads {source_count} shards, {} leads {target_count}", successor.store);
     let draft = OperatorDraft {
         transfer_to: Some(successor.replica),
         ..OperatorDraft::new(OperatorKind::BalanceLeaders, reason)
@@ -116,7 +116,7 @@ pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String 
     let counts = leader_counts(cluster);
     let gap = tolerated_gap(&counts);
     let Some(leader) = heartbeat.route.leader else { return "it has no leader".into() };
-    let Some(many) = counts.get(&leader.store) else { return format!("{} is not in use", leader.store) };
+    let Some(source_count) = counts.get(&leader.store) else { return format!("{} is not in use", leader.store) };
     if cluster.view.traffic.is_busy(heartbeat.route.shard.id) {
         return "it is busy, so its leader is placed by the requests that each store leads".into();
     }
@@ -124,18 +124,18 @@ pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String 
     let reasons =
         others.map(|peer| match (counts.get(&peer.store), cluster.leader_move_blocker(leader.store, peer.store)) {
             (None, _) => format!("{} is not in use", peer.store),
-            (_, Some(handicap)) => handicap.describe(peer.store),
-            (Some(few), _) if many - few <= gap => {
+            (_, Some(penalty)) => penalty.describe(peer.store),
+            (Some(target_count), _) if source_count - target_count <= gap => {
                 format!(
-                    "{} leads {many} shards, {} leads {few}, and they may differ by {gap:.1}",
+                    "{} leads {source_count} shards, {} leads {target_count}, and they may differ by {gap:.1}",
                     leader.store, peer.store
                 )
             }
             _ if !heartbeat.caught_up.contains(&peer.replica) => {
                 format!("the replica on {} has not caught up, or answers too late", peer.store)
             }
-            (Some(few), _) => {
-                format!("{} leads {few} shards, and is next to lead this one unless another comes first", peer.store)
+            (Some(target_count), _) => {
+                format!("{} leads {target_count} shards, and is next to lead this one unless another comes first", peer.store)
             }
         });
     reasons.collect::<Vec<_>>().join("; ")

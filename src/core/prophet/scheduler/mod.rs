@@ -78,8 +78,8 @@ fn move_blocker(
     target: StoreId,
     limit: SpaceLevel,
 ) -> Option<String> {
-    if let Some(why) = cluster.placement_blocker(&heartbeat.route.shard, target) {
-        return Some(why);
+    if let Some(reason) = cluster.placement_blocker(&heartbeat.route.shard, target) {
+        return Some(reason);
     }
     if cluster.isolation(target, other_stores(heartbeat, source))
         < cluster.isolation(source, other_stores(heartbeat, source))

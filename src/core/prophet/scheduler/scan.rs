@@ -30,23 +30,23 @@ impl StoreScan {
     pub fn find<T>(
         &mut self,
         stores: impl Iterator<Item = (StoreId, u64)>,
-        look: impl Fn(StoreId) -> Option<T>,
+        find_move: impl Fn(StoreId) -> Option<T>,
     ) -> Option<T> {
-        let mut passed = BTreeSet::new();
+        let mut exhausted = BTreeSet::new();
         for (store, replicas) in stores {
             if self.exhausted_stores.contains(&store) {
                 continue;
             }
             if self.scanned_replicas >= SCANNED_REPLICAS_MAX {
-                self.exhausted_stores.append(&mut passed);
+                self.exhausted_stores.append(&mut exhausted);
                 return None;
             }
-            let found = look(store);
+            let found = find_move(store);
             if found.is_some() {
                 return found;
             }
             self.scanned_replicas += replicas;
-            passed.insert(store);
+            exhausted.insert(store);
         }
         self.exhausted_stores.clear();
         None

@@ -50,31 +50,31 @@ impl ReplicaMove {
 }
 
 /// Returns the next replica move: from the most loaded store that has a movable replica, to a store with a low load.
-pub fn schedule(cluster: &Cluster, search: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
-    let (stores, levels) = store_loads(cluster);
+pub fn schedule(cluster: &Cluster, scan: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
+    let (stores, thresholds) = store_loads(cluster);
     let (_, highest) = *stores.first()?;
-    let light = stores.iter().rev().copied().take_while(|(_, load)| highest - load > levels.gap);
+    let light = stores.iter().rev().copied().take_while(|(_, load)| highest - load > thresholds.gap);
     let candidates =
         TargetCandidates::new(cluster, light.filter(|(store, _)| cluster.target_blocker(*store).is_none()));
     let least = candidates.lowest_load()?;
-    let sources = stores.iter().take_while(|(_, load)| load - least > levels.gap);
+    let sources = stores.iter().take_while(|(_, load)| load - least > thresholds.gap);
     let sources = sources.map(|(store, _)| (*store, cluster.view.load(*store).replicas));
-    let gain_min = if must_await_moves(cluster, &stores, levels.average) { 0 } else { i64::MIN };
-    search.find(sources, |source| pick_move_from(cluster, source, &candidates, levels, gain_min))
+    let gain_min = if must_finish_started_moves(cluster, &stores, thresholds.average) { 0 } else { i64::MIN };
+    scan.find(sources, |source| pick_move_from(cluster, source, &candidates, thresholds, gain_min))
 }
 
 /// Whether balancing should finish the shards that it has begun to move before it starts on others. Balancing moves a
 /// shard from one copyset (set of stores) to another, one replica at a time. If the remaining replicas of the moving
 /// shards suffice to balance the cluster, starting on more shards would leave many of them halfway between two
 /// copysets.
-fn must_await_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average: f64) -> bool {
+fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average: f64) -> bool {
     let replicas = cluster.settings.max_replicas;
-    let following = cluster.view.operators.count(OperatorKind::BalanceShards) * (replicas as u64 - 1);
+    let remaining_moves = cluster.view.operators.count(OperatorKind::BalanceShards) * (replicas as u64 - 1);
     let surplus: f64 =
         stores.iter().map(|(store, load)| (load - average).max(0.0) * cluster.view.capacity_share(*store)).sum();
     // With fewer than `2 * replicas` stores, a shard cannot move all of its replicas to other stores, so there is
     // nothing to wait for.
-    stores.len() >= 2 * replicas && following > 0 && following as f64 >= surplus
+    stores.len() >= 2 * replicas && remaining_moves > 0 && remaining_moves as f64 >= surplus
 }
 
 /// Returns the replica move from `source` with the highest [`ReplicaMove::affinity_gain`], which keeps shards on few
@@ -84,7 +84,7 @@ fn pick_move_from(
     cluster: &Cluster,
     source: StoreId,
     candidates: &TargetCandidates,
-    levels: LoadThresholds,
+    thresholds: LoadThresholds,
     gain_min: i64,
 ) -> Option<(ShardId, OperatorDraft)> {
     let load = cluster.load_score(source);
@@ -98,7 +98,7 @@ fn pick_move_from(
         if movable_sets.contains(&others) {
             return None;
         }
-        let found = best_move(cluster, heartbeat, (source, load), &others, candidates, levels)?;
+        let found = best_move(cluster, heartbeat, (source, load), &others, candidates, thresholds)?;
         movable_sets.insert(others);
         Some(found)
     };
@@ -140,9 +140,9 @@ fn best_move(
         .take(COMPARED_TARGETS - 1)
         .take_while(|target| target.load + weight / cluster.view.capacity_share(target.store) <= average);
     let affinity = |store| cluster.view.copysets.affinity(store, others);
-    let lost = affinity(source);
+    let source_affinity = affinity(source);
     let moves =
-        once(lowest).chain(further).map(|target| ReplicaMove { target, affinity_gain: affinity(target.store) - lost });
+        once(lowest).chain(further).map(|target| ReplicaMove { target, affinity_gain: affinity(target.store) - source_affinity });
     moves.max_by_key(ReplicaMove::sort_key)
 }
 
@@ -174,8 +174,8 @@ pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String 
         );
     }
     let reasons = uneven.iter().map(|((source, heavy), (target, light))| {
-        let why = balance_move_blocker(cluster, heartbeat, *source, *target, heavy - light);
-        why.unwrap_or_else(|| format!("it is next to go from {source} to {target} unless another comes first"))
+        let reason = balance_move_blocker(cluster, heartbeat, *source, *target, heavy - light);
+        reason.unwrap_or_else(|| format!("it is next to go from {source} to {target} unless another comes first"))
     });
     reasons.collect::<Vec<_>>().join("; ")
 }
@@ -191,10 +191,10 @@ fn balance_move_blocker(
 ) -> Option<String> {
     // The target must not end up at a worse space level than the source. Otherwise a store that has shed replicas for
     // lack of space would get them back because of its low load.
-    if let Some(why) =
+    if let Some(reason) =
         move_blocker(cluster, heartbeat, source, target, cluster.space_level(source).min(SpaceLevel::Tight))
     {
-        return Some(why);
+        return Some(reason);
     }
     let weight = cluster.replica_weight(heartbeat.size);
     (required_load_gap(cluster, weight, source, target) > difference).then(|| {

@@ -15,21 +15,21 @@ use crate::{
 };
 
 /// Returns the next replica move off a full store. Stores that already reject writes come first.
-pub fn schedule(cluster: &Cluster, search: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
+pub fn schedule(cluster: &Cluster, scan: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
     let mut sources: Vec<_> = cluster.usable_stores().filter(|store| cluster.must_shed_replicas(*store)).collect();
     if sources.is_empty() {
         return None;
     }
     sources.sort_by_key(|store| cluster.accepts_writes(*store));
-    let open = cluster
+    let targets = cluster
         .usable_stores()
         .filter(|store| cluster.space_level(*store) == SpaceLevel::Ample && cluster.target_blocker(*store).is_none());
-    let mut open: Vec<_> = open.map(|store| (store, cluster.load_score_after_add(store, 1.0))).collect();
-    open.sort_by(|a, b| a.1.total_cmp(&b.1));
-    let candidates = TargetCandidates::new(cluster, open.into_iter());
+    let mut targets: Vec<_> = targets.map(|store| (store, cluster.load_score_after_add(store, 1.0))).collect();
+    targets.sort_by(|a, b| a.1.total_cmp(&b.1));
+    let candidates = TargetCandidates::new(cluster, targets.into_iter());
     candidates.lowest_load()?;
     let sources = sources.into_iter().map(|store| (store, cluster.view.load(store).replicas));
-    search.find(sources, |source| pick_largest_move(cluster, source, &candidates))
+    scan.find(sources, |source| pick_largest_move(cluster, source, &candidates))
 }
 
 /// Returns a move for the largest replica on `source` that has a target, so that few moves are needed. Unlike

@@ -69,9 +69,9 @@ impl SessionSummary {
     ) -> Result<Result<Option<ConditionResult>, StaleNumber>, EngineError> {
         let entries = self.applicable_entries(shard, sequence, batch)?;
         planted!(ForgetWriteIds, let entries = Vec::new());
-        if let Some((_, judged)) = entries.iter().filter_map(|entry| entry.result).find(|(known, _)| *known == hash) {
+        if let Some((_, result)) = entries.iter().filter_map(|entry| entry.result).find(|(known, _)| *known == hash) {
             probe!(Retries, "a retry in a session meets the result of its first try");
-            return Ok(Ok(Some(judged)));
+            return Ok(Ok(Some(result)));
         }
         // Reject the numbers of expired sessions even if this session still has an entry. A shard that was merged into
         // this one may have seen a later write of the same session, and then expired it.

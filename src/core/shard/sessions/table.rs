@@ -16,7 +16,7 @@ pub(super) const ENTRIES_MAX: u32 = 4096;
 pub(super) const SESSIONS_KEPT: usize = 3072;
 /// The maximum number of per-user floors left after pruning. A floor is the highest sequence number of a user's expired
 /// sessions.
-const FLOORS_KEPT: usize = 512;
+const USER_FLOORS_KEPT: usize = 512;
 
 /// The key of an entry in the session table: a user and a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -83,14 +83,14 @@ impl SessionTable {
         }
         // Keep sessions round-robin by user, so that a user who opens many sessions evicts only their own.
         sessions.sort_by_key(|(is_idle, rank, ..)| (*is_idle, *rank));
-        for (place, (is_idle, _, owner, number)) in sessions.into_iter().enumerate() {
-            if is_idle || place >= SESSIONS_KEPT {
+        for (index, (is_idle, _, owner, number)) in sessions.into_iter().enumerate() {
+            if is_idle || index >= SESSIONS_KEPT {
                 self.0.remove(&owner);
                 self.insert_if_higher(owner.floor_key(), Entry { number, time, result: None });
             }
         }
         let mut shared_floor = 0;
-        for (owner, entry) in self.newest_first(|owner| owner == owner.floor_key()).into_iter().skip(FLOORS_KEPT) {
+        for (owner, entry) in self.newest_first(|owner| owner == owner.floor_key()).into_iter().skip(USER_FLOORS_KEPT) {
             self.0.remove(&owner);
             shared_floor = shared_floor.max(entry.number);
         }

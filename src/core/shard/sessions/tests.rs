@@ -108,7 +108,7 @@ fn a_flood_of_sessions_expires_only_those_of_its_user() {
 }
 
 #[test]
-fn evicted_user_floors_still_reject_old_numbers() {
+fn used_sequence_numbers_stay_rejected_after_their_user_is_evicted() {
     let engine = engine();
     let batch = &mut Batch::new(engine.view());
     let mut shard = Shard::default();
