@@ -16,7 +16,7 @@ impl Backoff {
     /// Creates a backoff whose delay grows from `min` to `max`.
     #[inline]
     pub fn new(min: Duration, max: Duration) -> Backoff {
-        assert!(!min.is_zero() && min <= max, "a backoff grows from a positive delay");
+        assert!(!min.is_zero() && min <= max, "backoff requires a positive delay of at most max");
         Backoff { min, max, delay: min }
     }
 

@@ -48,7 +48,7 @@ pub fn checked<T>(report: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> 
     IS_CHECKED.set(true);
     let result = work();
     IS_CHECKED.set(false);
-    (result, FAILURES.take().expect("calls are not nested").messages)
+    (result, FAILURES.take().expect("calls of checked must not be nested").messages)
 }
 
 /// Returns whether this thread evaluates invariants. Use it to guard a check that needs several statements.

@@ -72,7 +72,7 @@ pub const fn target<const LEN: usize>(module: &str) -> [u8; LEN] {
 pub const fn as_str(target: &[u8]) -> &str {
     match str::from_utf8(target) {
         Ok(target) => target,
-        Err(_) => panic!("the path of a module is text"),
+        Err(_) => panic!("module path is not valid UTF-8"),
     }
 }
 

@@ -5,5 +5,5 @@ use std::sync::{Mutex, MutexGuard};
 
 /// Locks `mutex`.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder panics")
+    mutex.lock().expect("lock poisoned")
 }

@@ -172,7 +172,7 @@ impl ProbeGroup {
 pub fn member_probe_name(title: &str, member: &dyn Display) -> &'static str {
     static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let name = format!("{title} {member}");
-    let mut names = NAMES.lock().expect("no holder panics");
+    let mut names = NAMES.lock().expect("lock poisoned");
     if let Some(known) = names.get(name.as_str()) {
         return known;
     }

@@ -89,7 +89,7 @@ impl Fields {
     pub fn with<T: PartialEq + Serialize>(mut self, tag: u32, value: &T, missing: &T) -> Fields {
         if value != missing {
             let index = self.0.partition_point(|(other, _)| *other < tag);
-            self.0.insert(index, (tag, postcard::to_vec(value).expect("our own types encode")));
+            self.0.insert(index, (tag, postcard::to_vec(value).expect("failed to encode a tagged field")));
         }
         self
     }
@@ -105,7 +105,7 @@ pub enum BadField {
     #[error("the field with the tag {0} cannot be decoded")]
     Malformed(u32),
     /// A tag is repeated or out of order.
-    #[error("the tags of the fields do not ascend")]
+    #[error("field tags are not in ascending order")]
     Order,
 }
 

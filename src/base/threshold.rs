@@ -54,7 +54,7 @@ impl<T: TryFrom<u64>> Threshold<T> {
     #[inline]
     pub fn get(self) -> T {
         let value = if HAS_OVERRIDES.get() { override_or_default(self.0.name, self.0.default) } else { self.0.default };
-        T::try_from(value).ok().expect("the value of a threshold fits its type")
+        T::try_from(value).ok().expect("threshold value is out of range for its type")
     }
 }
 

@@ -78,14 +78,14 @@ impl Field<'_> {
     fn set(self, setting: Setting) {
         match (self, setting) {
             (Field::Count(count), Setting::Number(number)) => {
-                *count = usize::try_from(number).expect("every range ends below 2^32");
+                *count = usize::try_from(number).expect("setting does not fit into usize");
             }
             (Field::Number(number), Setting::Number(new)) => *number = new,
             (Field::Duration(duration), Setting::Duration(new)) => *duration = new,
             (Field::Ratio(ratio), Setting::Ratio(new)) => *ratio = new,
             (Field::Names(names), Setting::List(new)) => *names = new,
             (Field::Labels(labels), Setting::Pairs(new)) => *labels = new,
-            (_, other) => panic!("a setting of the cluster cannot be {other:?}"),
+            (_, other) => panic!("type mismatch for cluster setting: {other:?}"),
         }
     }
 }
@@ -148,7 +148,7 @@ impl ClusterSettings {
     pub fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         let bytes = key.len().max(text.len());
         if bytes > TEXT_BYTES_MAX {
-            return Err(format!("a key or a value of {bytes} bytes; at most {TEXT_BYTES_MAX} are valid"));
+            return Err(format!("the key or value has {bytes} bytes, but must have at most {TEXT_BYTES_MAX}"));
         }
         let mut changed = self.clone();
         let found = changed.fields().into_iter().find(|(path, _)| *path == key || key_info(path).name() == key);
@@ -217,7 +217,7 @@ fn unknown_setting_error(key: &str, settings: &ClusterSettings) -> String {
         return format!("{} belongs to each node and is set in its configuration file", known.path);
     }
     let names: Vec<_> = settings.values().iter().map(|(key, _)| key.name()).collect();
-    format!("{key:?} is no setting of the cluster; those are {}", names.join(", "))
+    format!("{key:?} is not a cluster setting; valid settings are {}", names.join(", "))
 }
 
 #[cfg(test)]
@@ -299,7 +299,7 @@ mod tests {
             (
                 "max-replica",
                 "3",
-                "\"max-replica\" is no setting of the cluster; those are max-replicas, location-labels",
+                "\"max-replica\" is not a cluster setting; valid settings are max-replicas, location-labels",
             ),
         ] {
             let mut settings = settings();
@@ -308,6 +308,6 @@ mod tests {
             assert_eq!(settings, Config::default().cluster);
         }
         let long = format!("[{:?}]", "z".repeat(TEXT_BYTES_MAX));
-        assert!(settings().set("location-labels", &long).unwrap_err().contains("at most 1024 are valid"));
+        assert!(settings().set("location-labels", &long).unwrap_err().contains("must have at most 1024"));
     }
 }

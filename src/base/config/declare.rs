@@ -93,8 +93,8 @@ macro_rules! from_setting {
     ($($variant:ident => $type:ty),*) => {$(
         impl FromSetting for $type {
             fn from_setting(setting: Setting) -> Self {
-                let Setting::$variant(value) = setting else { panic!("{setting:?} is no {}", stringify!($type)) };
-                value.try_into().expect("the range of a count ends below 2^32")
+                let Setting::$variant(value) = setting else { panic!("{setting:?} is not a {}", stringify!($type)) };
+                value.try_into().expect("setting does not fit into its field type")
             }
         }
     )*};

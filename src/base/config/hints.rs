@@ -26,5 +26,5 @@ fn last_part(path: &str) -> &str {
 pub(super) fn unexpanded_path_hint(path: &Path) -> Option<String> {
     let path = path.to_str().filter(|path| path.starts_with(['~', '$']))?;
     let reason = if Path::new(path).exists() { "since it exists there" } else { "since it cannot be expanded" };
-    Some(format!("{path:?} counts as a path in the working folder, {reason}; write \"./{path}\" or an absolute path"))
+    Some(format!("{path:?} is treated as relative to the working directory, {reason}; write \"./{path}\" or an absolute path"))
 }

@@ -69,8 +69,8 @@ pub(super) fn hidden_data_dir_warnings(
             Ok(false) | Err(_) => continue,
         };
         let reason = format!(
-            "{source} makes this node use {used:?} instead of {dir:?}, which {state}. With an empty folder a node \
-             begins anew, and may found an empty cluster. To use those data, start it without {source}"
+            "{source} makes this node use {used:?} instead of {dir:?}, which {state}. With an empty directory the node \
+             starts from scratch, and may bootstrap an empty cluster. To use that data, start it without {source}"
         );
         warnings.push(Warning::Overridden { file: file.into(), key: "dir-data".into(), why: reason });
     }
@@ -86,7 +86,7 @@ pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings,
     let mut warnings = Vec::new();
     for key in IDENTITY_KEYS {
         let Some(source) = overriding_source(file, settings, key) else { continue };
-        let value = |settings: &Settings| KeyInfo::find(key).expect("it is a key").kind.write(&settings.get(key));
+        let value = |settings: &Settings| KeyInfo::find(key).expect("identity key is not declared").kind.write(&settings.get(key));
         let effect = if file_settings.is_set(key) && file_settings.get(key) != settings.get(key) {
             format!("instead of the file's {}", value(&file_settings))
         } else if is_complete && matches!(key, "host" | "peers") {
@@ -94,7 +94,7 @@ pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings,
         } else {
             continue;
         };
-        let reason = format!("{source} sets {} {effect}; start without {source} if that is not meant", value(settings));
+        let reason = format!("{source} sets {} {effect}; start without {source} if that is not intended", value(settings));
         warnings.push(Warning::Overridden { file: file.into(), key: key.into(), why: reason });
     }
     warnings

@@ -154,7 +154,7 @@ impl TomlWalker<'_> {
         // Warn about an unexpanded `${VARIABLE}` only in names and labels. A path that begins with a variable has its
         // own warning, and split keys may contain any text.
         if let Some(reason) = unexpanded.filter(|_| matches!(key.kind, Kind::Name | Kind::Names | Kind::Labels)) {
-            self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} counts as it stands: {reason}")));
+            self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} is used literally: {reason}")));
         }
         self.settings.set(key.path, setting, Origin::Explicit(self.file.to_owned()));
         Ok(())

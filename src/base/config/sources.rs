@@ -87,7 +87,7 @@ impl Sources {
 
     fn apply(&self, settings: &mut Settings, warnings: &mut Vec<Warning>) -> Result<(), ConfigError> {
         for (short, key) in SHORT_NAMES {
-            let long = KeyInfo::find(key).expect("a short name has a key").variable();
+            let long = KeyInfo::find(key).expect("short variable name refers to an unknown key").variable();
             if let (Some(value), Some(other)) = (self.variables.get(short), self.variables.get(&long))
                 && value != other
             {
@@ -107,7 +107,7 @@ impl Sources {
             }
         }
         for (flag, path, text) in &self.flags {
-            set(settings, KeyInfo::find(path).expect("a flag sets a key"), text, flag, warnings)?;
+            set(settings, KeyInfo::find(path).expect("flag refers to an unknown key"), text, flag, warnings)?;
         }
         Ok(())
     }

@@ -102,7 +102,7 @@ fn warning(name: &str, rest: &str) -> Warning {
         Some(suggestion) => {
             Warning::Ambiguous { file, key, why: format!("unknown variable, ignored; did you mean {suggestion}?") }
         }
-        None => Warning::Ignored { file, key, why: "no key has this variable".into() },
+        None => Warning::Ignored { file, key, why: "it matches no configuration key".into() },
     }
 }
 

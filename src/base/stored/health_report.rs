@@ -39,7 +39,7 @@ impl ReleasedEncoding for HealthReport {
     fn to_form(&self, fields_follow: bool) -> Self::Form {
         let mut entries = self.unreachable.clone();
         for (note, text) in &self.notes {
-            let (_, topic) = TOPICS.iter().find(|(known, _)| known == note).expect("a new remark is a tagged field");
+            let (_, topic) = TOPICS.iter().find(|(known, _)| known == note).expect("note has no released encoding; add it as a tagged field");
             entries
                 .push(((*topic).into(), if *note == HealthNote::ProtectedMode { PROTECTED_MODE } else { text }.into()));
         }

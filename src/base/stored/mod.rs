@@ -79,11 +79,11 @@ impl<'de, T: ReleasedEncoding> Visitor<'de> for ReleasedVisitor<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a released form")
+        f.write_str("a value in its released encoding")
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<T, A::Error> {
-        match T::from_form(next_element(&mut parts)?).ok_or_else(|| Error::custom("no build writes this form"))? {
+        match T::from_form(next_element(&mut parts)?).ok_or_else(|| Error::custom("invalid released encoding"))? {
             (value, false) => Ok(value),
             (value, true) => value.with_fields(next_element(&mut parts)?).map_err(Error::custom),
         }
@@ -91,5 +91,5 @@ impl<'de, T: ReleasedEncoding> Visitor<'de> for ReleasedVisitor<T> {
 }
 
 fn next_element<'de, T: Deserialize<'de>, A: SeqAccess<'de>>(parts: &mut A) -> Result<T, A::Error> {
-    parts.next_element()?.ok_or_else(|| Error::custom("a form is cut short"))
+    parts.next_element()?.ok_or_else(|| Error::custom("released encoding is truncated"))
 }

@@ -133,7 +133,7 @@ impl<'de> Deserialize<'de> for Rights {
         let (role, mut grants): (_, Vec<Grant>) = Deserialize::deserialize(deserializer)?;
         let may_back_up = grants.pop_if(|last| last.prefix == BACKUP).is_some();
         if grants.iter().any(|grant| grant.prefix.starts_with(MARKER_PREFIX)) {
-            return Err(Error::custom("no build gives or takes this right"));
+            return Err(Error::custom("grant has a reserved prefix"));
         }
         Ok(Rights { role, grants, may_back_up })
     }

@@ -49,8 +49,8 @@ impl<W> RangeIndex<W> {
     /// Removes a watcher, which must have been inserted before.
     pub fn remove(&mut self, range: &KeyRange, number: u64) {
         let stem = stem(range);
-        let watched_ranges = self.by_stem.get_mut(stem).expect("the watcher was inserted");
-        let index = watched_ranges.iter().position(|watched| watched.range == *range).expect("the watcher was inserted");
+        let watched_ranges = self.by_stem.get_mut(stem).expect("watcher is not in the index");
+        let index = watched_ranges.iter().position(|watched| watched.range == *range).expect("watcher is not in the index");
         watched_ranges[index].watchers.remove(&number);
         if watched_ranges[index].watchers.is_empty() {
             watched_ranges.swap_remove(index);

@@ -120,7 +120,7 @@ impl User {
 
     /// Returns a hash of a list of users, to detect whether two lists differ.
     pub fn hash_all(users: &[User]) -> u64 {
-        xxh3_64(&postcard::to_vec(users).expect("users are plain values"))
+        xxh3_64(&postcard::to_vec(users).expect("failed to encode users"))
     }
 
     /// Whether the user may read `key`.

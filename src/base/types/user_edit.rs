@@ -68,7 +68,7 @@ impl User {
         }
         if kept.len() > OLD_TOKENS_MAX {
             return Err(format!(
-                "{} has {OLD_TOKENS_MAX} old tokens that are still valid; wait until one ends, or end all with --keep-old 0",
+                "{} has {OLD_TOKENS_MAX} old tokens that are still valid; wait until one expires, or revoke all with --keep-old 0",
                 self.name
             ));
         }
@@ -101,7 +101,7 @@ impl User {
             return lacks("--backup");
         }
         match role {
-            Some(Role::Client) => return Err("every user has the role client; `user remove` takes all away".into()),
+            Some(Role::Client) => return Err("the role client cannot be revoked; use `user remove` to remove all access".into()),
             Some(role) if *role > self.role => return lacks(&format!("--role {role:?}").to_lowercase()),
             Some(_) => self.role = Role::Client,
             None => {}

@@ -24,7 +24,7 @@ pub enum CodecError {
 impl CodecError {
     #[cold]
     pub(crate) fn trailing_bytes(more: &[u8]) -> CodecError {
-        CodecError::Malformed(format!("{} bytes too many", more.len()))
+        CodecError::Malformed(format!("{} trailing bytes", more.len()))
     }
 }
 
@@ -52,12 +52,12 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 /// Encodes `value` with the version byte, and appends the result to `out`.
 pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
     out.push(VERSION);
-    postcard::serialize_with_flavor(value, out).expect("our own types encode");
+    postcard::serialize_with_flavor(value, out).expect("failed to encode a value");
 }
 
 /// Returns the encoded size of `value` in bytes, excluding the version byte.
 pub fn encoded_bytes<T: Serialize>(value: &T) -> usize {
-    postcard::serialized_size(value).expect("our own types encode")
+    postcard::serialized_size(value).expect("failed to encode a value")
 }
 
 /// Decodes a value written by [`encode`]. Trailing bytes are an error.

@@ -43,7 +43,7 @@ impl FromStr for ConsistentSnapshotId {
 
     fn from_str(text: &str) -> Result<ConsistentSnapshotId, String> {
         let id = u64::from_str_radix(text, 16).ok().map(ConsistentSnapshotId).filter(|id| id.to_string() == text);
-        id.ok_or_else(|| "the id of a cut has 16 hexadecimal digits".into())
+        id.ok_or_else(|| "the id of a cut must have 16 hexadecimal digits".into())
     }
 }
 

@@ -149,8 +149,8 @@ impl Write {
     }
 
     fn idempotent_change(&self) -> Change<'_> {
-        assert!(self.detail < WriteDetail::OldValue, "a write with an id cannot ask for the old value");
-        Change::of(&self.edit).expect("a write with an id is a put or a removal")
+        assert!(self.detail < WriteDetail::OldValue, "a write with an id cannot request the old value");
+        Change::of(&self.edit).expect("a write with an id must be a put or a delete")
     }
 }
 

@@ -143,7 +143,7 @@ pub struct Slot {
 
 /// Returns the slot of `key`. The slots must be sorted by key, and must include `key`.
 fn slot<'a>(slots: &'a mut [Slot], key: &Bytes) -> &'a mut Slot {
-    &mut slots[slots.binary_search_by(|slot| slot.key.cmp(key)).expect("each key has a slot")]
+    &mut slots[slots.binary_search_by(|slot| slot.key.cmp(key)).expect("key has no slot")]
 }
 
 impl Program {

@@ -331,7 +331,7 @@ impl ProphetReply {
 
     /// Returns the rejection of a merge at a key that lies inside `shard`.
     pub fn no_boundary(shard: ShardId) -> ProphetReply {
-        let text = format!("key: no border between two shards is there; it is in {shard}");
+        let text = format!("key: no border between two shards lies at this key, which is inside {shard}");
         ProphetReply::RefusedWithCause(ProphetRefusal::NoBoundary, text)
     }
 }

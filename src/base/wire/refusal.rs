@@ -82,7 +82,7 @@ impl fmt::Display for BusyKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the key cannot remember this Idempotency-Key for another {} s, since it has too many, or a split has parted it \
+            "the key cannot record this Idempotency-Key for another {} s, since it has too many, or a split has separated it \
              from them; a Client-Session has no such limit",
             self.seconds
         )
@@ -155,7 +155,7 @@ impl fmt::Display for Refusal {
         use RefusalCause::*;
         let text = &self.text;
         match &self.cause {
-            NotLeader(route) => write!(f, "{} is not led here", route.shard.id),
+            NotLeader(route) => write!(f, "this store is not the leader of {}", route.shard.id),
             StaleEpoch(_) => write!(f, "the shard's range has changed"),
             NoSuchShard(id) => write!(f, "no replica of {id} here"),
             Overloaded => write!(f, "overloaded: {text}"),

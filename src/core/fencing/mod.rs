@@ -210,7 +210,7 @@ impl Fencing {
     /// Starts from the state that the node `saved` before its restart. `fence_reason` is the reason why the node was
     /// barred from the cluster then, or `None` if it was not, or if `disown-incarnation` overrides that reason.
     pub fn new(local: LocalDataDir, saved: &SavedVersions, fence_reason: Option<FenceReason>) -> Fencing {
-        let incarnation = local.versions.last().expect("each run has a version").incarnation;
+        let incarnation = local.versions.last().expect("data directory has no version").incarnation;
         Fencing { local, incarnation, state: FencingState::new(saved, fence_reason), handshakes: BTreeMap::new() }
     }
 
@@ -237,7 +237,7 @@ impl Fencing {
         let decision = self.decide(caller, &status, body, &mut peer);
         if self.handshakes.len() >= HANDSHAKES_MAX {
             let oldest = self.handshakes.iter().min_by_key(|(_, peer)| peer.last_message_at).map(|(key, _)| *key);
-            self.handshakes.remove(&oldest.expect("the table is full"));
+            self.handshakes.remove(&oldest.expect("a full table is not empty"));
         }
         self.handshakes.insert(key, peer);
         decision
@@ -381,7 +381,7 @@ impl Fencing {
         }
         let is_disowned = FenceReason::StaleCopy(remembered.incarnation).disown_threshold() <= self.local.disown_incarnation;
         if is_disowned {
-            log::warn!(incarnation = %remembered.incarnation, "disown-incarnation overrules a node that takes this folder for an old copy");
+            log::warn!(incarnation = %remembered.incarnation, "a peer takes this data directory for an old copy; continuing because disown-incarnation is set");
         }
         !is_disowned
     }

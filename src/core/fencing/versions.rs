@@ -25,7 +25,7 @@ pub fn append_version(versions: &mut Vec<DataDirVersion>, version: DataDirVersio
         return;
     }
     let batches = |index: &usize| versions[index + 1].batch.saturating_sub(versions[*index].batch);
-    let shortest = (0..VERSIONS_MAX / 2).min_by_key(batches).expect("the list is full");
+    let shortest = (0..VERSIONS_MAX / 2).min_by_key(batches).expect("a full history is not empty");
     // Remove the evicted run, but let its successor inherit its starting batch number, because that number also marks
     // where the preceding run ended.
     versions[shortest].incarnation = versions.remove(shortest + 1).incarnation;

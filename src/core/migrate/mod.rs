@@ -51,7 +51,7 @@ pub enum MigrationRefusal {
     /// `restored` is set, but the data directory is too old for a restore from volume snapshots.
     #[error(
         "it has {0}, and `restored` needs {VOLUME_RESTORE_SINCE}; remove the key. If the nodes were restored from snapshots of running \
-         volumes, keep all of them: start only the newest of a member of Prophet, and give the others up with \
+         volumes, keep all of them: start only the newest snapshot of a member of Prophet, and give the others up with \
          `matrixkv ctl recover`, see docs/upgrades.md"
     )]
     RestoreUnsupported(ClusterVersion),

@@ -52,7 +52,7 @@ impl RestoreWait {
     pub fn new(name: String, own_report: RestoreReport, incarnations: Vec<Incarnation>) -> RestoreWait {
         assert!(
             incarnations.contains(&own_report.store.incarnation) && !own_report.store.id.is_none(),
-            "only a registered folder waits"
+            "only a registered store can wait for a restore"
         );
         RestoreWait { name, own_report, incarnations, peer_reports: BTreeMap::new(), not_waiting: None }
     }
@@ -155,8 +155,8 @@ impl RestoreWait {
         let missing = self.missing();
         if let Some(store) = missing.iter().find(|store| self.is_running(store.id)) {
             return Err(format!(
-                "{} was started with another name or none; start all nodes with the same `restored`. Only if no \
-                 snapshot was put back, remove the key instead",
+                "{} was started with a different `restored` or without one; start all nodes with the same `restored`. Only if no \
+                 volume was restored from a snapshot, remove the key instead",
                 store.full_name()
             ));
         }
@@ -170,21 +170,21 @@ impl RestoreWait {
         let participants = self.participants();
         let members = participants.iter().filter_map(|report| Some((report.member.as_ref()?, report.store.id)));
         let Some(((survivor, _), _)) = members.max_by_key(|((_, log_end), store)| (*log_end, Reverse(*store))) else {
-            return Err("no folder has a member of Prophet; see \"Most disks are lost\" in docs/disasters.md".into());
+            return Err("no data directory has a member of Prophet; see \"Most disks are lost\" in docs/disasters.md".into());
         };
         if let Some(loss) =
             find_losses(&participants).iter().find(|loss| !self.own_report.accepted_losses.contains(loss))
         {
             return Err(format!(
                 "the folders lack most replicas of some keys, such as {:?}; `matrixkv ctl restored` lists them, and with \
-                 --accept-loss goes on",
+                 --accept-loss continues the restore",
                 loss.range
             ));
         }
         // Wait until all participants agree on which stores are declared lost. A node that has not learned that yet
         // could still accept a different plan from one of the lost stores.
         if let Some(report) = participants.iter().find(|report| report.given_up != self.own_report.given_up) {
-            return Err(format!("{} has not heard yet which stores are given up", report.store.full_name()));
+            return Err(format!("{} has not learned yet which stores are given up", report.store.full_name()));
         }
         Ok(survivor)
     }
@@ -262,7 +262,7 @@ impl RestoreWait {
     /// and accepts the remaining losses if `accepts_loss` is set. Changes nothing on error.
     pub fn confirm(&mut self, without: &[String], accepts_loss: bool) -> Result<(), String> {
         if self.not_waiting.is_none() {
-            return Err("this node has not asked the others yet; try again".into());
+            return Err("this node has not queried the other nodes yet; try again".into());
         }
         // The administrator was authenticated only against the users in this node's volume snapshot. Refuse the command
         // if a newer snapshot has different users, since the administrator's access may have been revoked.
@@ -278,7 +278,7 @@ impl RestoreWait {
         let given_up = self.given_up();
         if let Some(name) = without.iter().find(|name| !lost.iter().chain(&given_up).any(|store| is_named(store, name)))
         {
-            return Err(format!("{name:?} is no store that is missing from this restore"));
+            return Err(format!("{name:?} is not among the stores that are missing from this restore"));
         }
         if let Some(store) = lost.iter().find(|store| self.is_running(store.id)) {
             return Err(format!("{} answers, so it is not lost", store.full_name()));
