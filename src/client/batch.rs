@@ -112,7 +112,7 @@ struct BatchQueueState {
 
 /// A caller's handle to its request in a [`BatchQueue`]. Dropping the handle removes the request from the queue if it
 /// has not been sent yet.
-pub(super) struct BatchTicket<'a> {
+pub(super) struct QueuedPartHandle<'a> {
     queue: &'a BatchQueue,
     /// The request's arrival number, which identifies it in the queue. `None` once the request is known to have left
     /// the queue.
@@ -123,13 +123,13 @@ pub(super) struct BatchTicket<'a> {
 impl BatchQueue {
     /// Queues `part`. If the returned flag is `true`, the caller must spawn a task that [takes](Self::take) and sends
     /// it.
-    pub fn push(&self, part: BatchPart, timeout: Duration) -> (BatchTicket<'_>, bool) {
+    pub fn push(&self, part: BatchPart, timeout: Duration) -> (QueuedPartHandle<'_>, bool) {
         let (caller, outcome) = oneshot::channel();
         let mut state = self.state();
         state.arrivals += 1;
         let number = state.arrivals;
         state.parts.insert(number, QueuedPart { part, timeout, caller });
-        (BatchTicket { queue: self, number: Some(number), outcome }, !std::mem::replace(&mut state.has_sender, true))
+        (QueuedPartHandle { queue: self, number: Some(number), outcome }, !std::mem::replace(&mut state.has_sender, true))
     }
 
     /// Removes the oldest requests from the queue, as one batch. If the returned flag is `true`, requests remain and
@@ -167,7 +167,7 @@ impl BatchQueue {
     }
 }
 
-impl BatchTicket<'_> {
+impl QueuedPartHandle<'_> {
     /// Waits for the outcome of the queued request.
     pub async fn outcome(&mut self) -> PartOutcome {
         let outcome = (&mut self.outcome).await;
@@ -181,7 +181,7 @@ impl BatchTicket<'_> {
     }
 }
 
-impl Drop for BatchTicket<'_> {
+impl Drop for QueuedPartHandle<'_> {
     fn drop(&mut self) {
         self.withdraw();
     }
@@ -206,19 +206,19 @@ impl OutgoingBatch {
     /// Reads the body of the batch response, and delivers each line to the caller that sent the corresponding request.
     /// `own_hint` is the route hint for keys whose shard the responding node leads itself.
     pub async fn deliver(&mut self, mut body: Incoming, own_hint: Option<RouteHint>) -> Result<(), RequestError> {
-        let mut begun = Vec::new();
+        let mut partial_line = Vec::new();
         while let Some(frame) = body.frame().await {
             let Ok(chunk) = frame.map_err(|error| RequestError::Lost(error.to_string()))?.into_data() else { continue };
             // Parse only complete lines. A chunk may end in the middle of a line, and even of a UTF-8 character.
             let (lines, rest) = chunk.split_at(chunk.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1));
-            if begun.is_empty() {
+            if partial_line.is_empty() {
                 self.deliver_lines(lines, own_hint.as_ref())?;
             } else if !lines.is_empty() {
-                begun.extend_from_slice(lines);
-                self.deliver_lines(&std::mem::take(&mut begun), own_hint.as_ref())?;
+                partial_line.extend_from_slice(lines);
+                self.deliver_lines(&std::mem::take(&mut partial_line), own_hint.as_ref())?;
             }
-            begun.extend_from_slice(rest);
-            if begun.len() > RESPONSE_BYTES_MAX {
+            partial_line.extend_from_slice(rest);
+            if partial_line.len() > RESPONSE_BYTES_MAX {
                 return Err(malformed());
             }
         }

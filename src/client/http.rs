@@ -106,12 +106,12 @@ impl Connection {
             return Ok(connection);
         }
         let response = connection.request("GET", probe_path, b"").await.map_err(|error| match error {
-            RequestError::NotSent(why) | RequestError::Lost(why) => RequestError::NotSent(why),
+            RequestError::NotSent(message) | RequestError::Lost(message) => RequestError::NotSent(message),
         })?;
         // nginx, Apache and Go's server all send a plain-text 400 when they get a plain request on a TLS port.
         if response.status == 400 {
-            let why = "answers a plain request with status 400, so it probably expects TLS";
-            return Err(RequestError::NotSent(format!("{address}: {why}")));
+            let message = "answers a plain request with status 400, so it probably expects TLS";
+            return Err(RequestError::NotSent(format!("{address}: {message}")));
         }
         if connection.is_closed() { Connection::connect(env, address).await } else { Ok(connection) }
     }
@@ -215,10 +215,10 @@ pub(super) async fn read_full_response(response: Response<Incoming>) -> Result<R
 /// `PermissionDenied` counts as not sent: it means that the server rejected the handshake, and so read no request.
 fn classify_send_error(error: &hyper::Error) -> RequestError {
     let causes = || successors(Some(error as &(dyn Error + 'static)), |error| (*error).source());
-    let why = causes().map(ToString::to_string).collect::<Vec<_>>().join(": ");
+    let message = causes().map(ToString::to_string).collect::<Vec<_>>().join(": ");
     let mut kinds = causes().filter_map(|cause| cause.downcast_ref().map(io::Error::kind));
     let is_unsent = error.is_canceled() || kinds.any(|kind| kind == io::ErrorKind::PermissionDenied);
-    if is_unsent { RequestError::NotSent(why) } else { RequestError::Lost(why) }
+    if is_unsent { RequestError::NotSent(message) } else { RequestError::Lost(message) }
 }
 
 /// Returns the `host:port` part of a node's address, without any `token@` prefix.
@@ -245,16 +245,16 @@ pub async fn ask_one(
     header: Option<(&str, &str)>,
     body: &[u8],
 ) -> Result<Answer, RequestError> {
-    let kept = connection.take().filter(|connection| !connection.is_closed());
-    let asking = async {
-        let mut open = match kept {
+    let idle = connection.take().filter(|connection| !connection.is_closed());
+    let exchange = async {
+        let mut open = match idle {
             Some(open) => open,
             None => Connection::open(env, node).await?,
         };
         let response = open.request_with(method, path, header, body).await?;
         Ok((open, response))
     };
-    match within(env, DEFAULT_TIMEOUT, asking).await {
+    match within(env, DEFAULT_TIMEOUT, exchange).await {
         Some(Ok((open, response))) => {
             *connection = Some(open);
             Ok(response)

@@ -77,9 +77,9 @@ impl Client {
 impl<E: Env> Client<E> {
     /// Creates a client like [`Client::new`] in the given environment, such as one with TLS or the simulator's.
     pub fn with_env<N: Into<String>>(env: E, nodes: impl IntoIterator<Item = N>) -> Client<E> {
-        let bare = |node: String| node.trim_start_matches("http://").trim_end_matches('/').to_owned();
+        let strip_url = |node: String| node.trim_start_matches("http://").trim_end_matches('/').to_owned();
         Client {
-            nodes: NodePool::new(env.platform().clone(), nodes.into_iter().map(Into::into).map(bare)),
+            nodes: NodePool::new(env.platform().clone(), nodes.into_iter().map(Into::into).map(strip_url)),
             retries: None,
             env: PhantomData,
         }
@@ -243,9 +243,9 @@ impl<E: Env> Client<E> {
     /// Makes one read attempt. If the connection breaks before the timeout, the read is repeated once, since there may
     /// be no other node to fail over to.
     async fn read_once(&self, request: Request<'_>) -> Result<Answer, Failure> {
-        let timed_out = self.nodes.env.now() + self.nodes.timeout;
+        let deadline = self.nodes.env.now() + self.nodes.timeout;
         let response = match self.nodes.send(request).await {
-            Err(RequestError::Lost(_)) if self.nodes.env.now() < timed_out => self.nodes.send(request).await,
+            Err(RequestError::Lost(_)) if self.nodes.env.now() < deadline => self.nodes.send(request).await,
             response => response,
         };
         match response {
@@ -304,13 +304,13 @@ fn write_result(response: Result<Answer, RequestError>) -> Result<bool, Failure>
 
 /// Converts an error response into a [`Failure`], based on its status code.
 pub fn failure_from_response(response: &Answer) -> Failure {
-    let why = reason(response.status, &response.body);
+    let message = reason(response.status, &response.body);
     match response.status {
-        401 => Failure::Unauthenticated(why),
-        403 => Failure::Denied(why),
-        400..=499 if response.status != 408 => Failure::Invalid(why),
-        408 | 503 => Failure::NotNow(why),
-        _ => Failure::Unknown(why),
+        401 => Failure::Unauthenticated(message),
+        403 => Failure::Denied(message),
+        400..=499 if response.status != 408 => Failure::Invalid(message),
+        408 | 503 => Failure::NotNow(message),
+        _ => Failure::Unknown(message),
     }
 }
 

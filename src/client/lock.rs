@@ -169,7 +169,7 @@ impl<E: Env> Client<E> {
             holder.extend([b" ", label].concat());
         }
         let valid_until = Arc::new(Mutex::new(Instant::default()));
-        let claim = LockTask {
+        let task = LockTask {
             client: self.clone(),
             key: Bytes::copy_from_slice(key),
             holder: holder.into(),
@@ -177,7 +177,7 @@ impl<E: Env> Client<E> {
             valid_until,
         };
         let (grant, granted) = oneshot::channel();
-        self.nodes.env.spawn("lock", claim.run(grant));
+        self.nodes.env.spawn("lock", task.run(grant));
         match granted.await.unwrap_or_else(|_| Err(runtime_shut_down_error()))? {
             Some(lock) if !lock.is_held() => {
                 Err(Failure::NotNow("the answers take longer than the TTL of the lock".into()))

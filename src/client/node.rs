@@ -1,7 +1,7 @@
 //! The client's state for one node: idle connections, queued [batches](super::batch), and the node's recent health.
 //!
 //! The kernel of a paused node still accepts connections and requests, so a pause shows only as silence. A node is
-//! therefore ranked as silent while a request to it is still pending, without waiting for the timeout. This also works
+//! therefore ranked as unresponsive while a request to it is still pending, without waiting for the timeout. This also works
 //! for callers that cancel their requests after a timeout of their own.
 
 use std::{
@@ -36,7 +36,7 @@ const IDLE_CONNECTIONS_MAX: usize = 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a node may leave all requests unanswered before new requests prefer other nodes.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
+pub(super) const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(1);
 
 /// How long the client sends only single requests to a node after a batch was rejected, for example by a proxy.
 const BATCH_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -68,11 +68,11 @@ struct NodeClientState {
     idle: VecDeque<(Instant, Connection)>,
     /// The time from which the node counts as unresponsive, so that requests prefer other nodes. Any response clears
     /// it.
-    silent_from: Option<Instant>,
+    unresponsive_from: Option<Instant>,
     /// The time of the node's last response, if that response said that it is unavailable.
     unavailable_at: Option<Instant>,
     /// The earliest time for the next readiness check.
-    next_check: Instant,
+    next_readiness_check: Instant,
     /// The time before which no batches are sent to the node.
     unbatched_until: Instant,
     /// The name that the node reported in its latest route hint, and the time of that response.
@@ -88,7 +88,7 @@ pub(super) enum NodeRank {
     Unavailable(Instant),
     /// The node has been unresponsive since this time. The shortest silence sorts first, because that node may only be
     /// waiting for an election.
-    Silent(Reverse<Instant>),
+    Unresponsive(Reverse<Instant>),
 }
 
 impl NodeClient {
@@ -107,19 +107,19 @@ impl NodeClient {
     }
 
     /// Returns whether a readiness check is due. If so, the next one becomes due only after `pause`.
-    pub fn begin_check(&self, now: Instant, pause: Duration) -> bool {
+    pub fn begin_readiness_check(&self, now: Instant, pause: Duration) -> bool {
         let mut state = self.state();
-        let is_due = now >= state.next_check;
+        let is_due = now >= state.next_readiness_check;
         if is_due {
-            state.next_check = now + pause;
+            state.next_readiness_check = now + pause;
         }
         is_due
     }
 
     pub fn rank(&self, now: Instant) -> NodeRank {
         let state = self.state();
-        match state.silent_from {
-            Some(from) if from <= now => NodeRank::Silent(Reverse(from)),
+        match state.unresponsive_from {
+            Some(from) if from <= now => NodeRank::Unresponsive(Reverse(from)),
             _ => state.unavailable_at.map_or(NodeRank::Serving, NodeRank::Unavailable),
         }
     }
@@ -131,11 +131,11 @@ impl NodeClient {
         timeout: Duration,
         request: Request<'_>,
     ) -> Result<HintedResponse, RequestError> {
-        let kept = self.begin_request(env.now());
+        let idle_connection = self.begin_request(env.now());
         let mut is_connected = false;
-        let asking = async {
+        let exchange = async {
             buggify!(Client, "client-request-refused", return Err(injected_not_sent()));
-            let mut connection = match kept {
+            let mut connection = match idle_connection {
                 Some(connection) => connection,
                 None => Connection::open(env, &self.address).await?,
             };
@@ -147,7 +147,7 @@ impl NodeClient {
             let hint = parse_route_hint(&response);
             Ok((connection, Answer::from(response), hint))
         };
-        let result = within(env, timeout, asking).await;
+        let result = within(env, timeout, exchange).await;
         let error = match result {
             Some(Ok((connection, response, hint))) => {
                 let now = env.now();
@@ -180,7 +180,7 @@ impl NodeClient {
         request: Request<'_>,
     ) -> Result<HintedResponse, RequestError> {
         let has_others_in_flight = self.batchable_in_flight.fetch_add(1, Relaxed) > 0;
-        let _open = InFlightGuard(&self.batchable_in_flight);
+        let _in_flight = InFlightGuard(&self.batchable_in_flight);
         if has_others_in_flight {
             let began = env.now();
             match self.send_in_batch(env, began, timeout, request).await {
@@ -211,14 +211,14 @@ impl NodeClient {
             if now < state.unbatched_until {
                 return PartOutcome::SendUnbatched;
             }
-            state.silent_from.get_or_insert(now + SILENCE_MAX);
+            state.unresponsive_from.get_or_insert(now + UNRESPONSIVE_AFTER);
         }
-        let (mut ticket, needs_sender) = self.queue.push(BatchPart::new(&request), timeout);
+        let (mut handle, needs_sender) = self.queue.push(BatchPart::new(&request), timeout);
         if needs_sender {
             self.clone().start_sender(env, timeout);
         }
-        let outcome = within(env, timeout, ticket.outcome()).await;
-        outcome.unwrap_or_else(|| PartOutcome::Failed(self.timeout_error(timeout, !ticket.withdraw())))
+        let outcome = within(env, timeout, handle.outcome()).await;
+        outcome.unwrap_or_else(|| PartOutcome::Failed(self.timeout_error(timeout, !handle.withdraw())))
     }
 
     /// Spawns a task that sends the next batch. The batch is not sent from the future of one of its requests, because
@@ -231,8 +231,8 @@ impl NodeClient {
     async fn send_batch(self: Arc<Self>, env: &Platform, connect_timeout: Duration) {
         // Yield first, so that the callers woken by the previous response can add their next requests to this batch.
         env.yield_now().await;
-        let kept = self.state().take_idle(env.now());
-        let opened = match kept {
+        let idle_connection = self.state().take_idle(env.now());
+        let opened = match idle_connection {
             Some(connection) => Some(Ok(connection)),
             None => within(env, connect_timeout, Connection::open(env, &self.address)).await,
         };
@@ -302,7 +302,7 @@ impl NodeClient {
     /// Records the start of a request, and returns an idle connection for it if there is one.
     fn begin_request(&self, now: Instant) -> Option<Connection> {
         let mut state = self.state();
-        state.silent_from.get_or_insert(now + SILENCE_MAX);
+        state.unresponsive_from.get_or_insert(now + UNRESPONSIVE_AFTER);
         state.take_idle(now)
     }
 
@@ -310,7 +310,7 @@ impl NodeClient {
     /// idle connections: if they are dead too, each would leave another write with an unknown outcome.
     pub fn record_failure(&self, now: Instant) {
         let mut state = self.state();
-        state.silent_from = Some(state.silent_from.map_or(now, |from| from.min(now)));
+        state.unresponsive_from = Some(state.unresponsive_from.map_or(now, |from| from.min(now)));
         state.idle.clear();
     }
 
@@ -323,7 +323,7 @@ impl NodeClientState {
     /// Takes the most recently used idle connection that is still open, and drops expired ones.
     fn take_idle(&mut self, now: Instant) -> Option<Connection> {
         while self.idle.pop_front_if(|(used, _)| now.since(*used) >= IDLE_TIMEOUT).is_some() {}
-        std::iter::from_fn(|| self.idle.pop_back()).map(|(_, connection)| connection).find(|kept| !kept.is_closed())
+        std::iter::from_fn(|| self.idle.pop_back()).map(|(_, connection)| connection).find(|idle_connection| !idle_connection.is_closed())
     }
 
     /// Returns `connection` to the idle pool, and evicts the oldest one if the pool is full.
@@ -336,7 +336,7 @@ impl NodeClientState {
 
     fn record_response(&mut self, now: Instant, status: u16, hint: Option<&RouteHint>) {
         self.reported_name = hint.map(|hint| (hint.node, now)).or(self.reported_name);
-        self.silent_from = None;
+        self.unresponsive_from = None;
         self.unavailable_at = matches!(status, 503 | 504).then_some(now);
     }
 }

@@ -20,7 +20,7 @@ use super::{
     batch::BatchPart,
     http::{Answer, DEFAULT_TIMEOUT, RequestError},
     leaders::LeaderCache,
-    node::{NodeClient, NodeRank, SILENCE_MAX},
+    node::{NodeClient, NodeRank, UNRESPONSIVE_AFTER},
     request::Request,
     route_hint::WANT_ROUTE_HINT,
 };
@@ -63,32 +63,32 @@ impl NodePool {
     /// Sends `request` to one node after another until one responds, trying each at most once. A request other than a
     /// read does not fail over once it may have been sent.
     pub async fn send(&self, request: Request<'_>) -> Result<Answer, RequestError> {
-        let mut last = RequestError::NotSent("no node is given".into());
+        let mut last_error = RequestError::NotSent("no node is given".into());
         let mut nodes = self.by_rank();
-        if let (Some(turn), Some(_)) = (&self.round_robin_counter, request.key) {
+        if let (Some(counter), Some(_)) = (&self.round_robin_counter, request.key) {
             let now = self.env.now();
             let serving = nodes.iter().take_while(|node| node.rank(now) == NodeRank::Serving).count();
-            nodes[..serving].rotate_left(turn.fetch_add(1, Relaxed) % serving.max(1));
+            nodes[..serving].rotate_left(counter.fetch_add(1, Relaxed) % serving.max(1));
         }
         let key = request.key.filter(|_| self.follows_hints);
         let headers = key.map(|_| [request.headers, &[(WANT_ROUTE_HINT, "1")]].concat());
         let request = Request { headers: headers.as_deref().unwrap_or(request.headers), ..request };
-        if let Some(place) = key.and_then(|key| self.leader_index(key, &nodes)) {
-            probe!(Client, place > 0, "the Rust client follows a hint");
-            nodes[..=place].rotate_right(1);
+        if let Some(index) = key.and_then(|key| self.leader_index(key, &nodes)) {
+            probe!(Client, index > 0, "the Rust client follows a hint");
+            nodes[..=index].rotate_right(1);
         }
-        let may_gather = self.is_batching_enabled && BatchPart::is_batchable(&request);
+        let may_batch = self.is_batching_enabled && BatchPart::is_batchable(&request);
         for node in nodes {
-            let was_sent = matches!(last, RequestError::Lost(_));
+            let was_sent = matches!(last_error, RequestError::Lost(_));
             probe!(Client, was_sent, "the Rust client repeats a read on another node");
-            let response = match may_gather {
+            let response = match may_batch {
                 true => node.send_batchable(&self.env, self.timeout, request).await,
                 false => node.send(&self.env, self.timeout, request).await,
             };
             match response {
                 Err(RequestError::NotSent(_)) if was_sent => {}
-                Err(error @ RequestError::NotSent(_)) => last = error,
-                Err(error) if matches!(request.method, "GET" | "HEAD") => last = error,
+                Err(error @ RequestError::NotSent(_)) => last_error = error,
+                Err(error) if matches!(request.method, "GET" | "HEAD") => last_error = error,
                 Err(error) => return Err(error),
                 Ok((response, hint)) => {
                     if let Some((key, hint)) = key.zip(hint) {
@@ -98,7 +98,7 @@ impl NodePool {
                 }
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Returns the index in `nodes` of the cached leader of `key`, if that node is serving and has responded recently.
@@ -106,21 +106,21 @@ impl NodePool {
     fn leader_index(&self, key: &[u8], nodes: &[&Arc<NodeClient>]) -> Option<usize> {
         let leader = self.leaders().leader_of(key)?;
         let now = self.env.now();
-        let answered_as_leader =
+        let last_response_as_leader =
             |node: &NodeClient| node.reported_name().filter(|(name, _)| *name == leader).map(|(_, at)| at);
         // A node that has not responded recently may be paused and no longer the leader. A write sent to it would have
         // an unknown outcome, although any other node could serve it.
-        let is_fresh = |node: &NodeClient| answered_as_leader(node).is_some_and(|at| now.since(at) < SILENCE_MAX);
-        let place = nodes.iter().position(|node| is_fresh(node) && node.rank(now) == NodeRank::Serving);
-        if place.is_none() {
+        let is_fresh = |node: &NodeClient| last_response_as_leader(node).is_some_and(|at| now.since(at) < UNRESPONSIVE_AFTER);
+        let index = nodes.iter().position(|node| is_fresh(node) && node.rank(now) == NodeRank::Serving);
+        if index.is_none() {
             // Route hints identify the leader by an opaque name, which changes when a node gets a new data directory.
             // If no node has reported that name yet, any of them may be the leader, so check them all.
-            let is_known = nodes.iter().any(|node| answered_as_leader(node).is_some());
-            for node in nodes.iter().skip(1).filter(|node| !is_known || answered_as_leader(node).is_some()) {
+            let is_known = nodes.iter().any(|node| last_response_as_leader(node).is_some());
+            for node in nodes.iter().skip(1).filter(|node| !is_known || last_response_as_leader(node).is_some()) {
                 self.check_readiness(node, now);
             }
         }
-        place
+        index
     }
 
     fn leaders(&self) -> MutexGuard<'_, LeaderCache> {
@@ -143,7 +143,7 @@ impl NodePool {
     /// Sends a readiness check to `node` in the background, at most once per timeout period. No application request
     /// waits for it.
     fn check_readiness(&self, node: &Arc<NodeClient>, now: Instant) {
-        if !node.begin_check(now, self.timeout) {
+        if !node.begin_readiness_check(now, self.timeout) {
             return;
         }
         let env = self.env.clone();

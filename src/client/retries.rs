@@ -106,30 +106,30 @@ impl Retries {
         classify: impl Fn(Result<Answer, RequestError>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let key = random_name(&mut self.rng());
-        let open = tokio::sync::Mutex::new(InFlightWrite::default());
+        let in_flight = tokio::sync::Mutex::new(InFlightWrite::default());
         let try_once = || async {
-            let mut open = open.lock().await;
-            if open.lease.is_none() {
+            let mut in_flight = in_flight.lock().await;
+            if in_flight.lease.is_none() {
                 self.sessions.cluster_version(nodes).await?;
-                open.lease = Some(self.sessions.lease(nodes.env.unix_time(), 0));
+                in_flight.lease = Some(self.sessions.lease(nodes.env.unix_time(), 0));
             }
-            let mut response = open.send(nodes, request, &key).await;
+            let mut response = in_flight.send(nodes, request, &key).await;
             let mut renumbered = 0;
             while let Some(stale) =
-                response.as_ref().ok().and_then(stale_number).filter(|_| !open.attempts.may_have_happened())
+                response.as_ref().ok().and_then(stale_number).filter(|_| !in_flight.attempts.may_have_happened())
             {
                 if renumbered == RENUMBERINGS_MAX {
                     return Err(Failure::NotNow(stale.to_string()));
                 }
                 renumbered += 1;
-                invariant!(!open.attempts.may_have_happened(), "a write that may have happened gets a new number");
+                invariant!(!in_flight.attempts.may_have_happened(), "a write that may have happened gets a new number");
                 // Drop the old lease first, so that the new one reuses the same session.
-                open.lease = None;
-                open.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.next));
-                response = open.send(nodes, request, &key).await;
+                in_flight.lease = None;
+                in_flight.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.next));
+                response = in_flight.send(nodes, request, &key).await;
             }
             let result = classify(response);
-            open.attempts.record(matches!(result, Err(Failure::Unknown(_))));
+            in_flight.attempts.record(matches!(result, Err(Failure::Unknown(_))));
             result
         };
         self.run(&nodes.env, try_once).await
@@ -156,10 +156,10 @@ impl Retries {
             );
             let Err(failure) = result else { return result };
             let is_unknown = matches!(failure, Failure::Unknown(_));
-            let may_pass = is_unknown || matches!(failure, Failure::NotNow(_));
+            let is_retryable = is_unknown || matches!(failure, Failure::NotNow(_));
             let failure = if attempts.may_have_happened() { into_unknown(failure) } else { failure };
             attempts.record(is_unknown);
-            if !may_pass {
+            if !is_retryable {
                 return Err(failure);
             }
             let jittered = self.rng().jitter(backoff.next_delay());

@@ -58,7 +58,7 @@ impl SessionPool {
         if let Some(version) = self.state().version {
             return Ok(version);
         }
-        let mut last = "no node is given".to_owned();
+        let mut last_error = "no node is given".to_owned();
         for node in nodes.by_rank() {
             let response = node.send(&nodes.env, nodes.timeout, Request::get("/version")).await;
             match response.map_err(|error| error.to_string()).and_then(|(response, _)| parse_cluster_version(&response))
@@ -68,10 +68,10 @@ impl SessionPool {
                     self.state().version = Some(version);
                     return Ok(version);
                 }
-                Err(why) => last = why,
+                Err(message) => last_error = message,
             }
         }
-        Err(Failure::NotNow(last))
+        Err(Failure::NotNow(last_error))
     }
 
     /// Leases a session for one write, with a sequence number of `at_least` or higher.
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn open_writes_share_no_session_and_numbers_grow_when_the_clock_goes_back() {
+    fn concurrent_writes_get_separate_sessions_and_increasing_sequence_numbers() {
         let sessions = SessionPool::new("c".into());
         let lease = |micros, at_least| sessions.lease(Duration::from_micros(micros), at_least);
         let open = lease(50, 0);

@@ -50,11 +50,11 @@ impl<E: Env> Transaction<'_, E> {
             return Ok(known);
         }
         let found = self.client.get(key).await?;
-        let mut notes = lock(&self.read_write_set);
+        let mut read_write_set = lock(&self.read_write_set);
         // If two gets of a key race, the commit validates only the first recorded version, so both must return that
         // value.
-        notes.reads.entry(key.to_vec()).or_insert(found);
-        Ok(notes.cached_value(key).flatten())
+        read_write_set.reads.entry(key.to_vec()).or_insert(found);
+        Ok(read_write_set.cached_value(key).flatten())
     }
 
     /// Sets `key` to `value` at commit, and clears any TTL that the key had.
@@ -97,8 +97,8 @@ impl ReadWriteSet {
     }
 }
 
-fn lock(notes: &Mutex<ReadWriteSet>) -> MutexGuard<'_, ReadWriteSet> {
-    notes.lock().expect("no holder panics")
+fn lock(read_write_set: &Mutex<ReadWriteSet>) -> MutexGuard<'_, ReadWriteSet> {
+    read_write_set.lock().expect("no holder panics")
 }
 
 impl<E: Env> Client<E> {
@@ -133,18 +133,18 @@ impl<E: Env> Client<E> {
         loop {
             let shared = Arc::<Mutex<ReadWriteSet>>::default();
             let result = body(Transaction { client: self, read_write_set: shared.clone() }).await;
-            let mut notes = std::mem::take(&mut *lock(&shared));
+            let mut read_write_set = std::mem::take(&mut *lock(&shared));
             if result.is_err() {
-                notes.writes.clear();
+                read_write_set.writes.clear();
             }
-            let Some(txn) = notes.into_txn() else { return result };
+            let Some(txn) = read_write_set.into_txn() else { return result };
             let sent = env.now();
             if self.txn(&txn).await?.is_then {
                 return result;
             }
             if env.now() >= deadline {
-                let why = format!("other clients have written the keys of each try for {CONFLICT_RETRY_PERIOD:?}");
-                return Err(Failure::NotNow(why).into());
+                let reason = format!("other clients have written the keys of each try for {CONFLICT_RETRY_PERIOD:?}");
+                return Err(Failure::NotNow(reason).into());
             }
             // Back off for longer than the commit took. Commits on the same keys queue behind each other, so after a
             // shorter delay the same transactions would conflict again.

@@ -186,7 +186,7 @@ impl<E: Env> Client<E> {
         }
         let try_once = || async {
             match parse_txn_response(self.nodes.send(request).await) {
-                Err(Failure::Unknown(why)) => Err(Failure::NotNow(why)),
+                Err(Failure::Unknown(reason)) => Err(Failure::NotNow(reason)),
                 result => result,
             }
         };

@@ -145,18 +145,18 @@ impl<E: Env> Client<E> {
     async fn begin_watch(&self, request: api::Watch) -> Result<Watch, Failure> {
         let (source, position) = self.retrying(|| NodeEventStream::open(&self.nodes, &request)).await?;
         let position = Arc::new(Mutex::new(position));
-        let follower = WatchReader {
+        let reader = WatchReader {
             rng: self.nodes.env.rng(),
             nodes: self.nodes.clone(),
             position: position.clone(),
             source: Some(source),
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
         };
-        let events = stream::unfold(Some(follower), |follower| async move {
-            let mut follower = follower?;
-            let event = follower.next_event().await;
-            let goes_on = event.is_ok();
-            Some((event, goes_on.then_some(follower)))
+        let events = stream::unfold(Some(reader), |reader| async move {
+            let mut reader = reader?;
+            let event = reader.next_event().await;
+            let is_ok = event.is_ok();
+            Some((event, is_ok.then_some(reader)))
         });
         Ok(Watch { events: events.fuse().boxed(), position })
     }
@@ -214,7 +214,7 @@ impl WatchReader {
             match self.resume().await {
                 Ok(()) => is_reported = false,
                 Err(Failure::NotNow(_)) if is_reported => {}
-                Err(Failure::NotNow(why)) => return Ok(Event::Interrupted(why)),
+                Err(Failure::NotNow(message)) => return Ok(Event::Interrupted(message)),
                 Err(refusal) => return Err(refusal),
             }
         }
@@ -239,11 +239,11 @@ impl WatchReader {
                 self.source = Some(source);
                 Ok(Some(event))
             }
-            Err((Code::Forbidden, why)) => Err(Failure::Denied(why)),
+            Err((Code::Forbidden, message)) => Err(Failure::Denied(message)),
             Err((Code::Slow, _)) => Ok(None),
-            Err((code, why)) => {
+            Err((code, message)) => {
                 source.node.record_unavailable(env.now());
-                Ok((code == Code::Unavailable).then_some(Event::Interrupted(why)))
+                Ok((code == Code::Unavailable).then_some(Event::Interrupted(message)))
             }
         }
     }
@@ -272,27 +272,27 @@ impl NodeEventStream {
     async fn open(nodes: &NodePool, request: &api::Watch) -> Result<(NodeEventStream, Position), Failure> {
         let NodePool { env, timeout, .. } = nodes;
         let body = serde_json::to_vec(request).expect("the types of the API are JSON");
-        let mut last = Failure::NotNow("no node is given".into());
-        let mut has_answered = false;
+        let mut last_error = Failure::NotNow("no node is given".into());
+        let mut has_response = false;
         for node in nodes.by_rank() {
             let opened = within(env, *timeout, NodeEventStream::open_at(env, node, &body, *timeout)).await;
-            let silence = || RequestError::Lost(format!("{}: no answer within {timeout:?}", node.host()));
-            match opened.unwrap_or_else(|| Err(silence())) {
+            let timeout_error = || RequestError::Lost(format!("{}: no answer within {timeout:?}", node.host()));
+            match opened.unwrap_or_else(|| Err(timeout_error())) {
                 Ok(Ok(opened)) => return Ok(opened),
                 Ok(Err(refusal @ Failure::NotNow(_))) => {
                     node.record_unavailable(env.now());
-                    (last, has_answered) = (refusal, true);
+                    (last_error, has_response) = (refusal, true);
                 }
                 Ok(Err(refusal)) => return Err(refusal),
                 Err(error) => {
                     node.record_failure(env.now());
-                    if !has_answered {
-                        last = Failure::NotNow(error.to_string());
+                    if !has_response {
+                        last_error = Failure::NotNow(error.to_string());
                     }
                 }
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Opens a watch stream on `node`. The outer error is a transport failure, and the inner one is a rejection by the
@@ -318,8 +318,8 @@ impl NodeEventStream {
         let position = first.id.as_deref().and_then(|token| Position::from_token(token).ok());
         Ok(match (Event::from_api(first.event), position) {
             (Ok(Event::Position), Some(position)) => Ok((source, position)),
-            (Err((Code::Forbidden, why)), _) => Err(Failure::Denied(why)),
-            (Err((_, why)), _) => Err(Failure::NotNow(why)),
+            (Err((Code::Forbidden, message)), _) => Err(Failure::Denied(message)),
+            (Err((_, message)), _) => Err(Failure::NotNow(message)),
             _ => Err(Failure::NotNow("a watch has begun without its position".into())),
         })
     }

@@ -40,35 +40,35 @@ pub(super) async fn call_with_limits(gateway: &Gateway, app: &App, mut request: 
 
 /// Serves one page of a scan or export, after waiting up to the request deadline for a page permit.
 async fn serve_scan_page(gateway: &Gateway, app: &App, request: Request) -> Result<Response, PoolExhausted> {
-    let _place = within(&gateway.env, gateway.limits.request_deadline, gateway.budget.pages.reserve(1))
+    let _permit = within(&gateway.env, gateway.limits.request_deadline, gateway.budget.pages.reserve(1))
         .await
         .ok_or(PoolExhausted)?;
     Ok(call(app, request).await)
 }
 
 /// Serves a cluster status request, and charges the response to the memory pool `views` until the client has read it.
-async fn serve_cluster_status(views: &Pool, app: &App, request: Request) -> Result<Response, PoolExhausted> {
-    let collecting = views.try_reserve_capped(STATUS_RESERVATION_BYTES)?;
+async fn serve_cluster_status(pool: &Pool, app: &App, request: Request) -> Result<Response, PoolExhausted> {
+    let collecting = pool.try_reserve_capped(STATUS_RESERVATION_BYTES)?;
     let response = call(app, request).await;
     drop(collecting);
     if !response.status().is_success() {
         return Ok(response);
     }
-    let taken = views.try_reserve_capped(response.body().size_hint().lower() as usize)?;
-    attach_to_response(taken, response).await
+    let reservation = pool.try_reserve_capped(response.body().size_hint().lower() as usize)?;
+    attach_to_response(reservation, response).await
 }
 
 /// Serves the web console's event stream, which holds a permit from `consoles` for as long as it is open.
 async fn serve_console_events(consoles: &Pool, app: &App, request: Request) -> Response {
-    let Ok(place) = consoles.try_reserve(1) else {
-        let why = format!("{} consoles are open on this node", consoles.size());
-        return error_response(&Error::new(Cause::Overloaded, why).into());
+    let Ok(permit) = consoles.try_reserve(1) else {
+        let reason = format!("{} consoles are open on this node", consoles.size());
+        return error_response(&Error::new(Cause::Overloaded, reason).into());
     };
-    let keeping_place = move |frame| {
-        let _place = &place;
+    let hold_permit = move |frame| {
+        let _permit = &permit;
         frame
     };
-    call(app, request).await.map(|body| Body::new(body.map_frame(keeping_place)))
+    call(app, request).await.map(|body| Body::new(body.map_frame(hold_permit)))
 }
 
 async fn call(app: &App, request: Request) -> Response {

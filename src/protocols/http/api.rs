@@ -41,16 +41,16 @@ struct ApiHandler {
 
 /// Serves the API until the node stops.
 pub(crate) async fn serve(gateway: Gateway, port: Port, owner: &PortContext) {
-    let other_paths = build_router(gateway.clone());
+    let fallback_router = build_router(gateway.clone());
     port.serve_http(owner, |client| ApiHandler {
         gateway: gateway.for_client(client.address),
-        fallback_router: other_paths.clone(),
+        fallback_router: fallback_router.clone(),
     })
     .await;
 }
 
 /// Health and monitoring paths, which are served even when the port is over its connection limit.
-const PROBE_PATHS: [&str; 5] = ["/health", "/ready", "/metrics", "/status", "/version"];
+const HEALTH_CHECK_PATHS: [&str; 5] = ["/health", "/ready", "/metrics", "/status", "/version"];
 
 /// How long after its start a new node delays key requests while it waits for replicas, instead of rejecting them. A
 /// cluster whose nodes start together needs a few seconds to create its replicas, and a user's first `curl` does not
@@ -111,7 +111,7 @@ impl ApiHandler {
 
 impl Handler for ApiHandler {
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
-        if PROBE_PATHS.contains(&request.uri().path()) {
+        if HEALTH_CHECK_PATHS.contains(&request.uri().path()) {
             return None;
         }
         Some(

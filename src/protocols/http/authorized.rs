@@ -68,9 +68,9 @@ impl FromRequestParts<AppState> for Admin {
 /// request has a header that its route cannot honour.
 pub(super) fn authorize(request: &Parts, gateway: &Gateway) -> Result<Gateway, ApiError> {
     let path = request.uri.path();
-    let Some(need) = required_permission(&request.method, path) else { return Ok(gateway.clone()) };
+    let Some(permission) = required_permission(&request.method, path) else { return Ok(gateway.clone()) };
     let gateway = gateway.for_token(extract_token(&request.headers).as_ref());
-    match need {
+    match permission {
         RequiredPermission::Role(role) => gateway.caller().require_role(role)?,
         RequiredPermission::Backups => gateway.caller().require_backup_access()?,
     }

@@ -69,8 +69,8 @@ pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<
     let parts = BatchParser { body: &body.bytes, limits, caller, unix_time, detail }.parse_parts()?;
     let mut line_memory = Reservation::default();
     let line_bytes = parts.len() * LINE_OVERHEAD_BYTES;
-    let counted = gateway.budget.responses.resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_BYTES));
-    counted.map_err(|full| ApiError::for_key("", full))?;
+    let reserved = gateway.budget.responses.resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_BYTES));
+    reserved.map_err(|full| ApiError::for_key("", full))?;
     let wants_hints = wants_hint(&head.headers);
     let lines = BatchResponseWriter {
         wants_hints,
@@ -80,14 +80,14 @@ pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<
     // The channel can be unbounded, because its chunks are charged to the memory budget.
     let (sender, mut chunks) = mpsc::unbounded_channel();
     gateway.env.spawn("batch", run_parts(gateway.clone(), parts, body, lines, sender));
-    let lost = || Error::new(Cause::Stopping, "the node stops").may_have_happened();
-    let (first, is_all) = chunks.recv().await.ok_or_else(lost)?;
-    probe!(Protocols, !is_all, "a batch answers some parts before the others");
-    let body = if is_all {
+    let shutdown_error = || Error::new(Cause::Stopping, "the node stops").may_have_happened();
+    let (first, is_last) = chunks.recv().await.ok_or_else(shutdown_error)?;
+    probe!(Protocols, !is_last, "a batch answers some parts before the others");
+    let body = if is_last {
         Body::from(attach_reservation(first, line_memory))
     } else {
         let rest = stream::poll_fn(move |context| {
-            let _counted_until_the_end = &line_memory;
+            let _keep_reservation = &line_memory;
             chunks.poll_recv(context).map(|chunk| chunk.map(|(bytes, _)| bytes))
         });
         Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>))
@@ -114,9 +114,9 @@ async fn run_parts(
     while let Either::Left((Some(first), _)) = select(running.next(), client_gone.as_mut()).await {
         let mut next = Some(first);
         // Operations that complete together share a response chunk, and thus a single socket write.
-        while let Some(ended) = next.take() {
-            planted!(NumberPartsByEnd, let ended = CompletedPart { part: count - running.len() - 1, ..ended });
-            lines.write_part(&gateway, ended);
+        while let Some(completed) = next.take() {
+            planted!(NumberPartsByEnd, let completed = CompletedPart { part: count - running.len() - 1, ..completed });
+            lines.write_part(&gateway, completed);
             if lines.json.len() < CHUNK_BYTES {
                 next = running.next().now_or_never().flatten();
             }
@@ -202,8 +202,8 @@ impl BatchResponseWriter {
         if is_done {
             self.json.extend_from_slice(br#","status":200"#);
         } else {
-            let why = format!("nothing was changed, since {}", condition_failed_message(version));
-            self.write_error(&ApiError::new(StatusCode::PRECONDITION_FAILED, "", why));
+            let reason = format!("nothing was changed, since {}", condition_failed_message(version));
+            self.write_error(&ApiError::new(StatusCode::PRECONDITION_FAILED, "", reason));
         }
         if let Some(version) = version {
             self.write_formatted(format_args!(r#","version":"{version}""#));

@@ -37,18 +37,18 @@ pub(super) async fn charge_response(budget: &Budget, response: Response) -> Resu
 
 /// Attaches a memory reservation to a response, to be released when the client has read the body or disconnected.
 pub(super) async fn attach_to_response(
-    share: impl Send + 'static,
+    reservation: impl Send + 'static,
     response: Response,
 ) -> Result<Response, PoolExhausted> {
     let (head, body) = response.into_parts();
     let bytes = body.collect().await.map_err(|_| PoolExhausted)?.to_bytes();
-    Ok(Response::from_parts(head, Body::from(attach_reservation(bytes, share))))
+    Ok(Response::from_parts(head, Body::from(attach_reservation(bytes, reservation))))
 }
 
 /// Ties a memory reservation to the lifetime of `bytes`. Attaching it to the body would release it too soon: hyper
 /// drops a body early, but keeps its bytes until they are written.
-pub(super) fn attach_reservation(bytes: Bytes, share: impl Send + 'static) -> Bytes {
-    Bytes::from_owner(ReservedBytes { bytes, _reservation: share })
+pub(super) fn attach_reservation(bytes: Bytes, reservation: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(ReservedBytes { bytes, _reservation: reservation })
 }
 
 /// Response bytes together with the memory reservation that covers them.
@@ -124,8 +124,8 @@ async fn read_body_limited(
 ) -> Result<RequestBody, ApiError> {
     let timeout = gateway.limits.request_deadline;
     let Some(read) = within(&gateway.env, timeout, collect_body(body, max, &gateway.budget)).await else {
-        let why = format!("the body did not arrive within {timeout:?} (limits.request-deadline)");
-        return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "", why));
+        let reason = format!("the body did not arrive within {timeout:?} (limits.request-deadline)");
+        return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "", reason));
     };
     read?.ok_or_else(too_long)
 }
@@ -136,28 +136,28 @@ async fn read_body_limited(
 /// Frames are copied, because each would otherwise keep one of hyper's buffers alive.
 async fn collect_body(mut body: Body, max: usize, budget: &Budget) -> Result<Option<RequestBody>, ApiError> {
     let mut bytes = Vec::new();
-    let mut shares = Vec::new();
-    let most = body.size_hint().exact().map_or(max, |announced| usize::try_from(announced).unwrap_or(usize::MAX));
-    if most > max {
+    let mut reservations = Vec::new();
+    let len_max = body.size_hint().exact().map_or(max, |announced| usize::try_from(announced).unwrap_or(usize::MAX));
+    if len_max > max {
         return Ok(None);
     }
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| ApiError::bad_request("", format!("the body is incomplete: {error}")))?;
         let Ok(part) = frame.into_data() else { continue };
         let needed = bytes.len() + part.len();
-        if needed > most {
+        if needed > len_max {
             return Ok(None);
         }
         if needed > bytes.capacity() {
-            let capacity = needed.max(2 * bytes.capacity()).min(most);
+            let capacity = needed.max(2 * bytes.capacity()).min(len_max);
             let more = capacity - bytes.capacity();
-            let is_short = most as u64 <= CHARGED_BYTES_MIN;
-            let spare = |full| if is_short { budget.short_requests.try_reserve(more) } else { Err(full) };
-            let share = budget.requests.try_reserve(more).or_else(spare);
-            shares.push(share.map_err(|full| ApiError::for_key("", full))?);
+            let is_short = len_max as u64 <= CHARGED_BYTES_MIN;
+            let use_fallback_pool = |full| if is_short { budget.short_requests.try_reserve(more) } else { Err(full) };
+            let reservation = budget.requests.try_reserve(more).or_else(use_fallback_pool);
+            reservations.push(reservation.map_err(|full| ApiError::for_key("", full))?);
             bytes.reserve_exact(capacity - bytes.len());
         }
         bytes.extend_from_slice(&part);
     }
-    Ok(Some(RequestBody { bytes: bytes.into_boxed_slice().into(), _reservations: shares }))
+    Ok(Some(RequestBody { bytes: bytes.into_boxed_slice().into(), _reservations: reservations }))
 }

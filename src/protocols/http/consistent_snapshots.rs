@@ -22,9 +22,9 @@ pub(super) async fn create(Authorized(gateway): Authorized) -> Response {
         Err(full) => return error_response(&ApiError::for_key("", full)),
     };
     match gateway.take_consistent_snapshot().await {
-        Ok(cut) => {
-            log::info!(user = gateway.caller().name(), from = gateway.client_address(), %cut, "a snapshot of all keys is taken");
-            json(StatusCode::OK, &Cut { cut: cut.to_string(), error: String::new() })
+        Ok(snapshot) => {
+            log::info!(user = gateway.caller().name(), from = gateway.client_address(), cut = %snapshot, "a snapshot of all keys is taken");
+            json(StatusCode::OK, &Cut { cut: snapshot.to_string(), error: String::new() })
         }
         Err(failure) => failure_response(&failure),
     }
@@ -33,7 +33,7 @@ pub(super) async fn create(Authorized(gateway): Authorized) -> Response {
 /// Handles `DELETE /cuts?cut=`: releases a consistent snapshot. Also succeeds if the snapshot has already expired.
 pub(super) async fn release(Authorized(gateway): Authorized, uri: Uri) -> Response {
     match parse_snapshot_id(&uri) {
-        Ok(cut) => match gateway.release_consistent_snapshot(cut).await {
+        Ok(snapshot) => match gateway.release_consistent_snapshot(snapshot).await {
             Ok(()) => json(StatusCode::OK, &Outcome::default()),
             Err(failure) => failure_response(&failure),
         },
@@ -43,9 +43,9 @@ pub(super) async fn release(Authorized(gateway): Authorized, uri: Uri) -> Respon
 
 fn parse_snapshot_id(uri: &Uri) -> Result<ConsistentSnapshotId, ApiError> {
     let mut parameters = parse::parameters(uri)?;
-    let cut = parameters.remove("cut");
+    let snapshot = parameters.remove("cut");
     if let Some(other) = parameters.keys().next() {
         return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; DELETE /cuts takes cut")));
     }
-    parse::snapshot_id(&cut.ok_or_else(|| ApiError::bad_request("", "the parameter cut is missing: /cuts?cut=..."))?)
+    parse::snapshot_id(&snapshot.ok_or_else(|| ApiError::bad_request("", "the parameter cut is missing: /cuts?cut=..."))?)
 }

@@ -160,14 +160,14 @@ async fn traffic_events(gateway: &Viewer, sent: &mut SentEventHashes, cursor: &m
 /// Keeps only the latest timeline events of each kind. With a single limit for all kinds, the repairs and elections
 /// that follow a node failure would push out the failure itself.
 fn keep_latest_of_each_kind(events: &mut Vec<TimelineEvent>) {
-    let mut later: BTreeMap<String, usize> = BTreeMap::new();
+    let mut remaining: BTreeMap<String, usize> = BTreeMap::new();
     for event in events.iter() {
-        *later.entry(event.kind.clone()).or_default() += 1;
+        *remaining.entry(event.kind.clone()).or_default() += 1;
     }
     events.retain(|event| {
-        let later = later.get_mut(&event.kind).expect("each kind is counted");
-        *later -= 1;
-        *later < EVENTS_PER_KIND_MAX
+        let remaining = remaining.get_mut(&event.kind).expect("each kind is counted");
+        *remaining -= 1;
+        *remaining < EVENTS_PER_KIND_MAX
     });
 }
 
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_moves_displaces_only_older_moves() {
+    fn many_timeline_events_of_one_kind_do_not_evict_other_kinds() {
         let event = |at_ms, kind: &str| TimelineEvent { at_ms, kind: kind.into(), what: String::new(), nodes: vec![] };
         let mut events = vec![event(0, "node")];
         events.extend((1..=1000).map(|at_ms| event(at_ms, "move")));

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stale_number_is_a_conflict_unless_an_earlier_attempt_may_have_happened() {
+    fn stale_sequence_number_is_409_unless_the_outcome_is_unknown() {
         let stale = Error::refused(StoreId(1), &RefusalCause::StaleNumber(StaleNumber { next: 7 }).into());
         let parts = |ApiError { status, code, next_number, .. }| (status.as_u16(), code, next_number);
         assert_eq!(parts(stale.clone().into()), (409, ErrorCode::StaleNumber, Some(7)));

@@ -61,9 +61,9 @@ pub(super) async fn export_from_body(gateway: Exporter, uri: Uri, body: Body) ->
     }
 }
 
-async fn export_page(gateway: &Exporter, asked: Result<ExportParams, ApiError>) -> Response {
-    let ExportParams { from, view, snapshot, bytes_max } = match asked {
-        Ok(asked) => asked,
+async fn export_page(gateway: &Exporter, params: Result<ExportParams, ApiError>) -> Response {
+    let ExportParams { from, view, snapshot, bytes_max } = match params {
+        Ok(params) => params,
         Err(error) => return error_response(&error),
     };
     let response = gateway.export_page(from, view, snapshot, bytes_max).await;
@@ -102,16 +102,16 @@ pub(super) fn write_page(
 
 /// Handles `GET /export/metadata`: returns the cluster's users and settings.
 pub(super) async fn metadata(gateway: Exporter) -> Result<Response, ApiError> {
-    let known = gateway.metadata().await?;
-    let users = known.users.iter().map(exported_user).collect();
+    let stored = gateway.metadata().await?;
+    let users = stored.users.iter().map(exported_user).collect();
     let settings =
-        known.settings.describe().into_iter().map(|setting| (setting.key.to_owned(), setting.value)).collect();
+        stored.settings.describe().into_iter().map(|setting| (setting.key.to_owned(), setting.value)).collect();
     let metadata = Metadata {
         cluster_id: gateway.cluster().0,
-        fresh: known.is_fresh,
+        fresh: stored.is_fresh,
         users,
         settings,
-        generation: known.generation,
+        generation: stored.generation,
     };
     // Going through `json!` sorts the fields of this response alphabetically.
     Ok(json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() })))
@@ -147,11 +147,11 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
     let mut parameters = parse::parameters(uri)?;
     let snapshot = parameters.remove("cut").map(|cut| parse::snapshot_id(&cut)).transpose()?;
     for (name, value) in parameters {
-        let wrong = |valid: &str| ApiError::bad_request("", format!("{name}={value}: {valid} is valid"));
+        let invalid = |valid: &str| ApiError::bad_request("", format!("{name}={value}: {valid} is valid"));
         match name.as_str() {
             "from" => {
                 let key = unescape(&value).filter(|key| key.len() <= gateway.limits.key_bytes_max);
-                let key = key.ok_or_else(|| wrong("a key, escaped as in the answers,"))?;
+                let key = key.ok_or_else(|| invalid("a key, escaped as in the answers,"))?;
                 if from.is_empty() {
                     from = key.into();
                 } else if !key.is_empty() && key != from {
@@ -160,14 +160,14 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
             }
             "view" if snapshot.is_some() && value.is_empty() => {}
             "view" if snapshot.is_some() => return Err(ApiError::bad_request("", "view and cut exclude each other")),
-            "view" => view = Some(parse_view(&value).ok_or_else(|| wrong("the view of the page before"))?),
+            "view" => view = Some(parse_view(&value).ok_or_else(|| invalid("the view of the page before"))?),
             "bytes" => {
                 let bytes = value.parse().ok().filter(|bytes| (1..=BYTES_MAX).contains(bytes));
-                bytes_max = bytes.ok_or_else(|| wrong(&format!("1 to {BYTES_MAX}")))?;
+                bytes_max = bytes.ok_or_else(|| invalid(&format!("1 to {BYTES_MAX}")))?;
             }
             _ => {
-                let why = format!("unknown parameter {name:?}; /export takes from, view, cut and bytes");
-                return Err(ApiError::bad_request("", why));
+                let reason = format!("unknown parameter {name:?}; /export takes from, view, cut and bytes");
+                return Err(ApiError::bad_request("", reason));
             }
         }
     }

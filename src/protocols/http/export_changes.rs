@@ -35,13 +35,13 @@ pub(super) async fn revisions(gateway: Exporter, body: Body) -> Result<Response,
     let RevisionsRequest { cut } = read_request(&gateway, body).await?;
     let found = gateway.revisions(parse::snapshot_id(&cut)?).await?;
     let stores = found.stores.iter().map(|(store, incarnation)| format!("{}.{}", store.0, incarnation.0)).collect();
-    let shards = found.shard_views.iter().map(|piece| ShardRevision {
-        start: escape(&piece.range.start),
-        revision: piece.revision,
-        locked: escape_all(&piece.locked),
+    let shards = found.shard_views.iter().map(|entry| ShardRevision {
+        start: escape(&entry.range.start),
+        revision: entry.revision,
+        locked: escape_all(&entry.locked),
     });
-    let times = found.times.iter().map(|piece| (piece.shard.0, piece.time)).collect();
-    let stamp = found.times.iter().map(|piece| piece.stamp).max();
+    let times = found.times.iter().map(|entry| (entry.shard.0, entry.time)).collect();
+    let stamp = found.times.iter().map(|entry| entry.stamp).max();
     let cluster_id = gateway.cluster().0;
     Ok(json(
         StatusCode::OK,

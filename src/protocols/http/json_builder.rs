@@ -93,10 +93,10 @@ impl JsonBuilder<'_> {
     }
 
     /// Appends `json`, which must end in a field name, and then `bytes` as that field's string value.
-    pub fn field(&mut self, json: &str, form: StringEncoding, bytes: &Bytes) -> Result<(), PoolExhausted> {
+    pub fn field(&mut self, json: &str, encoding: StringEncoding, bytes: &Bytes) -> Result<(), PoolExhausted> {
         self.push_raw(json);
         self.push_raw(":\"");
-        self.push_escaped(form, bytes)?;
+        self.push_escaped(encoding, bytes)?;
         self.push_raw("\"");
         Ok(())
     }
@@ -117,11 +117,11 @@ impl JsonBuilder<'_> {
 
     /// Appends `bytes` in the given encoding to a JSON string whose opening quote is already written. Large values are
     /// only measured here, and are escaped again as they are sent.
-    pub fn push_escaped(&mut self, form: StringEncoding, bytes: &Bytes) -> Result<(), PoolExhausted> {
+    pub fn push_escaped(&mut self, encoding: StringEncoding, bytes: &Bytes) -> Result<(), PoolExhausted> {
         if bytes.len() <= ESCAPE_CHUNK_BYTES.get() {
             let part_bytes = self.expected_len.saturating_sub(self.length).min(3 * ESCAPE_CHUNK_BYTES.get());
             self.tail.reserve(part_bytes.saturating_sub(self.tail.len()));
-            form.write(bytes, &mut self.tail);
+            encoding.write(bytes, &mut self.tail);
             return if self.tail.len() > 2 * ESCAPE_CHUNK_BYTES.get() { self.flush_tail() } else { Ok(()) };
         }
         self.flush_tail()?;
@@ -129,9 +129,9 @@ impl JsonBuilder<'_> {
         let mut rest = bytes.clone();
         let before = self.length;
         while !rest.is_empty() {
-            self.length += form.escape_next_chunk(&mut rest).len();
+            self.length += encoding.escape_next_chunk(&mut rest).len();
         }
-        self.parts.push_back((Some(form), bytes.clone()));
+        self.parts.push_back((Some(encoding), bytes.clone()));
         self.reserve(self.buffered_bytes_max.min(self.length - before))
     }
 
@@ -178,15 +178,15 @@ fn is_text(bytes: &[u8]) -> bool {
 impl StringEncoding {
     /// Removes one chunk from the start of `rest` and returns it escaped. Never splits a UTF-8 character.
     fn escape_next_chunk(self, rest: &mut Bytes) -> Vec<u8> {
-        let most = rest.len().min(ESCAPE_CHUNK_BYTES.get());
+        let len_max = rest.len().min(ESCAPE_CHUNK_BYTES.get());
         let is_boundary = |end: &usize| rest.get(*end).is_none_or(|byte| byte & 0xc0 != 0x80);
         let end = match self {
-            StringEncoding::Base64 => most,
-            StringEncoding::Text | StringEncoding::Row => (0..=most).rev().take(4).find(is_boundary).unwrap_or(most),
+            StringEncoding::Base64 => len_max,
+            StringEncoding::Text | StringEncoding::Row => (0..=len_max).rev().take(4).find(is_boundary).unwrap_or(len_max),
         };
-        let mut piece = Vec::new();
-        self.write(&rest.split_to(end), &mut piece);
-        piece
+        let mut chunk = Vec::new();
+        self.write(&rest.split_to(end), &mut chunk);
+        chunk
     }
 
     fn write(self, bytes: &[u8], out: &mut Vec<u8>) {
@@ -243,16 +243,16 @@ impl HttpBody for StreamedJsonBody {
     type Error = Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Some((form, mut rest)) = self.parts.pop_front() else { return Poll::Ready(None) };
-        let piece = match form {
-            Some(form) => form.escape_next_chunk(&mut rest).into(),
+        let Some((encoding, mut rest)) = self.parts.pop_front() else { return Poll::Ready(None) };
+        let chunk = match encoding {
+            Some(encoding) => encoding.escape_next_chunk(&mut rest).into(),
             None => mem::take(&mut rest),
         };
         if !rest.is_empty() {
-            self.parts.push_front((form, rest));
+            self.parts.push_front((encoding, rest));
         }
-        self.remaining_bytes -= piece.len();
-        Poll::Ready(Some(Ok(Frame::data(attach_reservation(piece, self.reservations.clone())))))
+        self.remaining_bytes -= chunk.len();
+        Poll::Ready(Some(Ok(Frame::data(attach_reservation(chunk, self.reservations.clone())))))
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_of_ascii_is_escaped_like_any_other() {
+    fn ascii_fast_path_matches_general_row_escaping() {
         for row in (0..0x80).flat_map(|byte| [[byte, b'v'], [b'v', byte]]) {
             let mut json = Vec::new();
             StringEncoding::Row.write(&row, &mut json);
@@ -279,7 +279,7 @@ mod tests {
             ["\u{1f600}\u{20ac}\"".as_bytes(), b"\xf0\x9f\x98\0\\", &[0x80; 9], b"\xe2\x82\xe2\x82\xac"];
         for (end, before) in ends.iter().flat_map(|end| (0..9).map(move |before| (end, before))) {
             let value = Bytes::from([&vec![b'v'; ESCAPE_CHUNK_BYTES.get() - before][..], end].concat());
-            for (form, whole) in [
+            for (encoding, whole) in [
                 (StringEncoding::Text, String::from_utf8_lossy(&value).into_owned()),
                 (StringEncoding::Base64, BASE64_STANDARD.encode(&value)),
                 (StringEncoding::Row, row_format::escape(&value)),
@@ -287,10 +287,10 @@ mod tests {
                 let mut rest = value.clone();
                 let mut json = b"\"".to_vec();
                 while !rest.is_empty() {
-                    json.extend(form.escape_next_chunk(&mut rest));
+                    json.extend(encoding.escape_next_chunk(&mut rest));
                 }
                 json.push(b'"');
-                assert!(json == serde_json::to_vec(&whole).unwrap(), "{form:?} with {end:?}, {before} bytes early");
+                assert!(json == serde_json::to_vec(&whole).unwrap(), "{encoding:?} with {end:?}, {before} bytes early");
             }
         }
     }

@@ -38,7 +38,7 @@ static METHODS: [Method; 5] = [Method::GET, Method::HEAD, Method::PUT, Method::P
 /// Handles any request for `/kv/KEY`.
 pub(super) async fn kv(gateway: Gateway, Parts { method, uri, headers, .. }: Parts, body: Body) -> Response {
     let (key, ttl) = match parse_key(&uri).and_then(|key| Ok((key, parse_ttl(&uri, &method)?))) {
-        Ok(asked) => asked,
+        Ok(parsed) => parsed,
         Err(error) => return error_response(&error),
     };
     let name = String::from_utf8_lossy(&key).into_owned();
@@ -49,8 +49,8 @@ pub(super) async fn kv(gateway: Gateway, Parts { method, uri, headers, .. }: Par
         Some(&Method::DELETE) => write(&gateway, &headers, &name, key, None, body).await,
         _ => {
             let methods = join_methods(&METHODS, ", ");
-            let why = format!("{method}: a key takes {methods}");
-            let response = error_response(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, &name, why));
+            let reason = format!("{method}: a key takes {methods}");
+            let response = error_response(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, &name, reason));
             return ([(header::ALLOW, methods)], response).into_response();
         }
     };
@@ -108,10 +108,10 @@ pub(super) async fn import(Authorized(gateway): Authorized, uri: Uri, headers: H
             }
         }
         let write = WriteOptions::new(&headers, ttl)?;
-        let wrong = || ApiError::bad_request("", "key-bytes: the length of the key at the start of the body is valid");
-        let key_bytes = key_bytes.ok_or_else(wrong)?;
+        let invalid_key_bytes = || ApiError::bad_request("", "key-bytes: the length of the key at the start of the body is valid");
+        let key_bytes = key_bytes.ok_or_else(invalid_key_bytes)?;
         let body = read_body(&gateway, body).await?;
-        let key = Bytes::copy_from_slice(body.get(..key_bytes).ok_or_else(wrong)?);
+        let key = Bytes::copy_from_slice(body.get(..key_bytes).ok_or_else(invalid_key_bytes)?);
         write.run(&gateway, "", key, Edit::Put(body.bytes.slice(key_bytes..))).await
     };
     written.await.unwrap_or_else(|error| error_response(&error))
@@ -157,13 +157,13 @@ fn value_or_range_response(name: &str, headers: &HeaderMap, tag: &str, value: By
     let (range, response) = match ranges::requested_range(headers, tag, length) {
         None => return value.into_response(),
         Some(range) if range.is_empty() => {
-            let why = format!("range: the value has {length} bytes");
-            ("*".to_owned(), error_response(&ApiError::new(StatusCode::RANGE_NOT_SATISFIABLE, name, why)))
+            let reason = format!("range: the value has {length} bytes");
+            ("*".to_owned(), error_response(&ApiError::new(StatusCode::RANGE_NOT_SATISFIABLE, name, reason)))
         }
         Some(range) => {
-            let places = format!("{}-{}", range.start, range.end - 1);
+            let byte_range = format!("{}-{}", range.start, range.end - 1);
             // Copy the range. A slice would keep the whole value in memory, while only the slice's length is charged.
-            (places, (StatusCode::PARTIAL_CONTENT, Bytes::copy_from_slice(&value[range])).into_response())
+            (byte_range, (StatusCode::PARTIAL_CONTENT, Bytes::copy_from_slice(&value[range])).into_response())
         }
     };
     ([(header::CONTENT_RANGE, format!("bytes {range}/{length}"))], response).into_response()
@@ -219,8 +219,8 @@ mod tests {
         assert_eq!(ttl("/kv/a?ttl=1s&ttl=1s", Method::PUT), Ok(Ttl::Millis(1000)));
         assert!(ttl("/kv/a?ttl=1s&ttl=2s", Method::PUT).unwrap_err().contains("twice"));
         assert!(ttl("/kv/what?", Method::PUT).unwrap_err().contains("%3F"));
-        for wrong in ["", "30", "-1s", "0s", "1us", "9999999999999999d", "2000y"] {
-            assert!(ttl(&format!("/kv/a?ttl={wrong}"), Method::PUT).unwrap_err().contains("valid"), "{wrong}");
+        for invalid in ["", "30", "-1s", "0s", "1us", "9999999999999999d", "2000y"] {
+            assert!(ttl(&format!("/kv/a?ttl={invalid}"), Method::PUT).unwrap_err().contains("valid"), "{invalid}");
         }
     }
 }

@@ -47,13 +47,13 @@ async fn metrics(State(gateway): State<Gateway>) -> Response {
 /// Builds the response to `GET /ready`. Unauthenticated callers do not get the reasons for failed checks.
 pub(super) async fn readiness(gateway: &Gateway, uri: &Uri, audience: MetricsAudience) -> Response {
     let parse::ReadinessParams { is_verbose, is_strict } = match parse::readiness(uri) {
-        Ok(asked) => asked,
+        Ok(params) => params,
         Err(error) => return error_response(&error),
     };
     let mut checks = gateway.readiness(is_strict).await;
     if audience == MetricsAudience::Anyone {
-        for trouble in checks.iter_mut().filter_map(|check| check.problem.as_mut()) {
-            *trouble = REDACTED_REASON.into();
+        for problem in checks.iter_mut().filter_map(|check| check.problem.as_mut()) {
+            *problem = REDACTED_REASON.into();
         }
     }
     let (status, ready) = views::readiness(&checks, &gateway.status.state(), is_verbose);

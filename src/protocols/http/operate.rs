@@ -71,13 +71,13 @@ pub(super) async fn operators(gateway: Viewer) -> Result<Response, ApiError> {
 
 /// Fetches the running and recent operators from Prophet's leader.
 pub(super) async fn fetch_operators(gateway: &Viewer) -> Result<Operators, Error> {
-    let known = gateway.operators().await?;
+    let listed = gateway.operators().await?;
     let decision = |wire::Decision { what, age_ms }| Decision { what, age_ms };
     Ok(Operators {
-        running: known.running.into_iter().map(operator).collect(),
-        recent: known.recent.into_iter().map(operator).collect(),
-        decisions: known.decisions.into_iter().map(decision).collect(),
-        total: known.total,
+        running: listed.running.into_iter().map(operator).collect(),
+        recent: listed.recent.into_iter().map(operator).collect(),
+        decisions: listed.decisions.into_iter().map(decision).collect(),
+        total: listed.total,
     })
 }
 

@@ -50,7 +50,7 @@ pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, A
 
 pub(super) fn ttl(value: &str) -> Result<Ttl, ApiError> {
     let valid = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
-    let ttl = parse_user_duration(value).map_err(|why| ApiError::bad_request("", format!("{}; {why}", valid())))?;
+    let ttl = parse_user_duration(value).map_err(|reason| ApiError::bad_request("", format!("{}; {reason}", valid())))?;
     let millis = u64::try_from(ttl.as_millis()).ok().filter(|millis| (1..=Ttl::MILLIS_MAX).contains(millis));
     Ok(Ttl::Millis(millis.ok_or_else(|| ApiError::bad_request("", valid()))?))
 }
@@ -87,8 +87,8 @@ pub(super) fn shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
     for (name, value) in parameters(uri)? {
         match name.as_str() {
             "shard" => {
-                let why = || ApiError::bad_request("", format!("shard={value}: a shard's number is valid"));
-                shard = Some(ShardId(value.parse().map_err(|_| why())?));
+                let reason = || ApiError::bad_request("", format!("shard={value}: a shard's number is valid"));
+                shard = Some(ShardId(value.parse().map_err(|_| reason())?));
             }
             other => {
                 return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /explain takes shard")));
@@ -139,18 +139,18 @@ pub(super) struct ReadinessParams {
 }
 
 pub(super) fn readiness(uri: &Uri) -> Result<ReadinessParams, ApiError> {
-    let mut asked = ReadinessParams::default();
+    let mut params = ReadinessParams::default();
     for (name, value) in query(uri)? {
         match (name.as_str(), value.as_str()) {
-            ("verbose", "") => asked.is_verbose = true,
-            ("strict", "true" | "false") => asked.is_strict = value == "true",
+            ("verbose", "") => params.is_verbose = true,
+            ("strict", "true" | "false") => params.is_strict = value == "true",
             _ => {
-                let why = format!("{name}={value}: /ready takes verbose, without a value, and strict=true");
-                return Err(ApiError::bad_request("", why));
+                let reason = format!("{name}={value}: /ready takes verbose, without a value, and strict=true");
+                return Err(ApiError::bad_request("", reason));
             }
         }
     }
-    Ok(asked)
+    Ok(params)
 }
 
 /// Parses the optional node name from `GET /status?can-stop=NODE`.
@@ -224,7 +224,7 @@ fn decode(text: &str) -> Result<String, ApiError> {
 }
 
 fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, ApiError> {
-    json::fields(body, known).map_err(|why| ApiError::bad_request("", why))
+    json::fields(body, known).map_err(|reason| ApiError::bad_request("", reason))
 }
 
 fn take_string_field(fields: &mut Map<String, Value>, name: &str, key: &str) -> Result<String, ApiError> {
@@ -258,13 +258,13 @@ pub(super) fn check_key_bytes(name: &str, bytes: usize, limits: &Limits) -> Resu
 
 pub(super) fn check_value_bytes(key: &str, bytes: usize, limits: &Limits) -> Result<(), ApiError> {
     let max = limits.value_bytes_max;
-    let why = || format!("value: {bytes} bytes; 0 to {max} are valid");
-    if bytes > max { Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, key, why())) } else { Ok(()) }
+    let reason = || format!("value: {bytes} bytes; 0 to {max} are valid");
+    if bytes > max { Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, key, reason())) } else { Ok(()) }
 }
 
 pub(super) fn body_too_long(limits: &Limits) -> ApiError {
-    let why = format!("the body is larger than {} bytes (limits.body-bytes-max)", limits.body_bytes_max);
-    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", why)
+    let reason = format!("the body is larger than {} bytes (limits.body-bytes-max)", limits.body_bytes_max);
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", reason)
 }
 
 #[cfg(test)]

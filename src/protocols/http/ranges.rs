@@ -32,15 +32,15 @@ pub(super) async fn watch(
     body: Body,
 ) -> Response {
     let response = async {
-        let asked: Watch = if method == Method::POST {
+        let request: Watch = if method == Method::POST {
             read_json_object(&gateway, body).await?
         } else {
             keys::parse_watch_query(&uri)?
         };
-        let start = keys::watch_start(asked, &headers, &gateway.limits)?;
+        let start = keys::watch_start(request, &headers, &gateway.limits)?;
         let _in_flight = gateway.admit("watch").map_err(|full| ApiError::for_key("", full))?;
-        let ids = if method == Method::POST { TokenFormat::Full } else { TokenFormat::Bounded };
-        let watcher = gateway.watch(start, ids).await?;
+        let token_format = if method == Method::POST { TokenFormat::Full } else { TokenFormat::Bounded };
+        let watcher = gateway.watch(start, token_format).await?;
         let events = (method != Method::HEAD).then(|| Extension(stream::events(gateway.env.clone(), watcher)));
         Ok::<_, ApiError>((event_source::HEADERS, [(header::CONNECTION, "close")], events, ()).into_response())
     };

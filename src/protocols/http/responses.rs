@@ -51,13 +51,13 @@ pub(super) fn conditional_read_response(key: &str, status: StatusCode, version: 
 
 /// Returns whether the request headers ask for a [`RouteHint`].
 pub(super) fn wants_hint(headers: &HeaderMap) -> bool {
-    headers.get(WANT_ROUTE_HINT).is_some_and(|wish| wish != "0")
+    headers.get(WANT_ROUTE_HINT).is_some_and(|value| value != "0")
 }
 
 /// Adds the `Route-Hint` header to a response, if there is a hint.
-pub(super) fn add_hint(answer: &mut Response, hint: Option<RouteHint>) {
+pub(super) fn add_hint(response: &mut Response, hint: Option<RouteHint>) {
     if let Some(hint) = hint {
-        answer.headers_mut().insert(ROUTE_HINT, hint.to_string().try_into().expect("it has digits and base64"));
+        response.headers_mut().insert(ROUTE_HINT, hint.to_string().try_into().expect("it has digits and base64"));
     }
 }
 
@@ -76,11 +76,11 @@ fn read_error_response(ApiError { status, code, key, error, .. }: &ApiError, fou
 /// Builds the error response for any request other than a key read.
 pub(super) fn error_response(error: &ApiError) -> Response {
     let ApiError { status, code, key, error, next_number, retry_after } = error;
-    let mut answer = json(*status, &Written { key, error, code: Some(*code), next_number: *next_number });
+    let mut response = json(*status, &Written { key, error, code: Some(*code), next_number: *next_number });
     if let Some(seconds) = retry_after {
-        answer.headers_mut().insert(header::RETRY_AFTER, (*seconds).into());
+        response.headers_mut().insert(header::RETRY_AFTER, (*seconds).into());
     }
-    answer
+    response
 }
 
 impl IntoResponse for ApiError {
@@ -100,9 +100,9 @@ pub(super) fn key_read_error(error: &ApiError) -> Response {
 }
 
 /// Builds a response by serializing a value as JSON.
-pub(super) fn json<T: Serialize>(status: StatusCode, answer: &T) -> Response {
+pub(super) fn json<T: Serialize>(status: StatusCode, value: &T) -> Response {
     let mut body = Vec::with_capacity(INITIAL_BUFFER_BYTES);
-    serde_json::to_writer(&mut body, answer).expect("our answers are JSON");
+    serde_json::to_writer(&mut body, value).expect("our answers are JSON");
     json_body(status, body.into())
 }
 

@@ -35,8 +35,8 @@ macro_rules! routes {
         router::<$state>(&[$(($path, &[$(Endpoint {
             method: Method::$method,
             handler: |request, state| Box::pin(Handler::call($handler, request, state)),
-            probe: |answer| {
-                matrixkv_base::probe::probe!(Protocols, is_served(answer), concat!($title, " ", stringify!($method), " ", $path))
+            probe: |response| {
+                matrixkv_base::probe::probe!(Protocols, is_served(response), concat!($title, " ", stringify!($method), " ", $path))
             },
         }),+])),+])
     }};
@@ -89,7 +89,7 @@ async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOn
     let path = request.uri().path();
     let has_body = request.body().size_hint().lower() > EMPTY_BODY_BYTES_MAX;
     let has_query = request.uri().query().is_some_and(|query| !query.is_empty());
-    let has_surplus = has_body || has_query && !PATHS_WITH_PARAMETERS.contains(&path);
+    let has_ignored_input = has_body || has_query && !PATHS_WITH_PARAMETERS.contains(&path);
     // Reject a GET with a body, since the client has probably put its parameters there. The route would otherwise run
     // with its default parameters, and return something other than what the client wanted.
     if has_body && matches!(path, "/scan" | "/watch" | "/export" | "/status" | "/recovery") {
@@ -98,17 +98,17 @@ async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOn
             format!("GET {path} takes no body; its parameters are in the URL"),
         ));
     }
-    let instead = match Conditions::for_read(request.headers()) {
+    let conditional_status = match Conditions::for_read(request.headers()) {
         Ok(conditions) => conditions.failure_status_without_etag(),
         Err(error) => return error_response(&error),
     };
     let mut response = handler(request).await;
-    match instead.filter(|_| response.status().is_success()) {
+    match conditional_status.filter(|_| response.status().is_success()) {
         Some(StatusCode::NOT_MODIFIED) => return StatusCode::NOT_MODIFIED.into_response(),
         Some(status) => return error_response(&ApiError::new(status, "", "if-match: this path has no ETag")),
         None => {}
     }
-    if has_surplus && response.status().is_success() {
+    if has_ignored_input && response.status().is_success() {
         let warning = "299 - \"a body or a parameter had no effect: this is the full answer of the path\"";
         response.headers_mut().insert(header::WARNING, HeaderValue::from_static(warning));
     }
@@ -122,9 +122,9 @@ pub(super) fn is_served(response: &Response) -> bool {
 
 /// Builds the 405 response for a path that allows only `methods`.
 pub(super) fn wrong_method(request: &Request, methods: &[Method]) -> Response {
-    let why =
+    let reason =
         format!("{} {}: this path takes {}", request.method(), request.uri().path(), join_methods(methods, " and "));
-    let response = error_response(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "", why));
+    let response = error_response(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "", reason));
     let allowed = join_methods(methods, ", ").replace("GET", "GET, HEAD");
     ([(header::ALLOW, allowed)], response).into_response()
 }

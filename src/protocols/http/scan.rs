@@ -45,7 +45,7 @@ fn encode_page(
     gateway: &Gateway,
     rows: &[(Bytes, Bytes)],
     next: Option<Bytes>,
-    cut: Option<ConsistentSnapshotId>,
+    snapshot: Option<ConsistentSnapshotId>,
     detail: ScanDetail,
     order: Order,
 ) -> Result<Response, Error> {
@@ -55,12 +55,12 @@ fn encode_page(
         rows.iter().map(|(key, value)| r#",{"key":"","value":""}"#.len() + key.len() + value.len()).sum(),
     );
     json.push_raw(START);
-    for (place, (key, value)) in rows.iter().enumerate() {
-        json.field(if place == 0 { r#"{"key""# } else { r#",{"key""# }, StringEncoding::Text, key)?;
+    for (index, (key, value)) in rows.iter().enumerate() {
+        json.field(if index == 0 { r#"{"key""# } else { r#",{"key""# }, StringEncoding::Text, key)?;
         if detail == ScanDetail::Values {
             json.value(value)?;
         } else if detail == ScanDetail::Timed {
-            write_timed(&mut json, value)?;
+            write_value_with_ttl(&mut json, value)?;
         }
         json.base64_field_if_binary(r#","key-base64""#, key)?;
         json.push_raw("}");
@@ -68,13 +68,13 @@ fn encode_page(
     // Pass the page's last key only for an ascending scan. `next_key_as_text` may resume from the successor of that
     // key, and a descending scan has already returned the keys from there on.
     let last = rows.last().filter(|_| order == Order::Ascending).map(|(key, _)| &key[..]);
-    json.push_remaining_fields(START, &continuation_fields(next, last, cut));
+    json.push_remaining_fields(START, &continuation_fields(next, last, snapshot));
     Ok(json.finish()?)
 }
 
 /// Decodes a [`TimedValue`], and appends to `json` its value, its remaining TTL, and the Unix time from which that TTL
 /// counts.
-fn write_timed(json: &mut JsonBuilder<'_>, row: &Bytes) -> Result<(), Error> {
+fn write_value_with_ttl(json: &mut JsonBuilder<'_>, row: &Bytes) -> Result<(), Error> {
     let TimedValue { value, millis_left, stamp } = decode(row).map_err(|_| Error::unexpected_reply("a scan"))?;
     json.value(&value)?;
     if let Some(millis) = millis_left {
@@ -88,11 +88,11 @@ fn write_timed(json: &mut JsonBuilder<'_>, row: &Bytes) -> Result<(), Error> {
 
 /// Returns a page without rows, with only the fields that a client needs to continue the scan. `last` is the page's
 /// last key.
-fn continuation_fields(next: Option<Bytes>, last: Option<&[u8]>, cut: Option<ConsistentSnapshotId>) -> Scanned {
-    let cut = cut.filter(|_| next.is_some()).map(|cut| cut.to_string());
+fn continuation_fields(next: Option<Bytes>, last: Option<&[u8]>, snapshot: Option<ConsistentSnapshotId>) -> Scanned {
+    let snapshot = snapshot.filter(|_| next.is_some()).map(|snapshot| snapshot.to_string());
     let next_base64 = next.as_deref().and_then(base64_if_binary);
     let next = next.and_then(|next| next_key_as_text(next.into(), last));
-    Scanned { rows: Vec::new(), next, next_base64, cut, count: None, error: String::new() }
+    Scanned { rows: Vec::new(), next, next_base64, cut: snapshot, count: None, error: String::new() }
 }
 
 /// The parsed parameters of `GET /scan`.
@@ -122,7 +122,7 @@ enum ScanConsistency {
 /// also have `-base64` forms.
 pub(super) async fn scan(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap) -> Response {
     let ScanParams { range, order, rows_max, consistency, detail } = match parameters(&uri, &gateway.limits) {
-        Ok(asked) => asked,
+        Ok(params) => params,
         Err(error) => return error_response(&error),
     };
     let is_timed = headers.contains_key(WANT_TTLS_HEADER.0) && !gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS);
@@ -130,8 +130,8 @@ pub(super) async fn scan(Authorized(gateway): Authorized, uri: Uri, headers: Hea
     let bytes_max = SCAN_BYTES_MAX.get();
     // A consistent snapshot cannot count keys without returning them. Fetch the keys instead, and cap their number,
     // since they are held in memory.
-    let cut_detail = if detail == ScanDetail::Count { ScanDetail::Keys } else { detail };
-    let cut_rows_max = rows_max.min(SCAN_ROWS_MAX);
+    let snapshot_detail = if detail == ScanDetail::Count { ScanDetail::Keys } else { detail };
+    let snapshot_rows_max = rows_max.min(SCAN_ROWS_MAX);
     let scanned = match consistency {
         ScanConsistency::PerKey => {
             gateway.scan(detail, range, order, rows_max, bytes_max).await.map(|rows| (rows, None))
@@ -140,18 +140,18 @@ pub(super) async fn scan(Authorized(gateway): Authorized, uri: Uri, headers: Hea
             gateway.scan_atomic(detail, range, order, rows_max, bytes_max).await.map(|rows| (rows, None))
         }
         ScanConsistency::NewSnapshot => {
-            gateway.scan_consistent(cut_detail, range, order, cut_rows_max, bytes_max).await
+            gateway.scan_consistent(snapshot_detail, range, order, snapshot_rows_max, bytes_max).await
         }
-        ScanConsistency::ExistingSnapshot(cut) => gateway
-            .scan_snapshot(cut, cut_detail, range, order, cut_rows_max, bytes_max)
+        ScanConsistency::ExistingSnapshot(snapshot) => gateway
+            .scan_snapshot(snapshot, snapshot_detail, range, order, snapshot_rows_max, bytes_max)
             .await
-            .map(|rows| (rows, Some(cut))),
+            .map(|rows| (rows, Some(snapshot))),
     };
     match scanned {
-        Ok((found, cut)) if detail == ScanDetail::Count => {
-            json(StatusCode::OK, &Scanned { count: Some(found.count), ..continuation_fields(found.next, None, cut) })
+        Ok((found, snapshot)) if detail == ScanDetail::Count => {
+            json(StatusCode::OK, &Scanned { count: Some(found.count), ..continuation_fields(found.next, None, snapshot) })
         }
-        Ok((found, cut)) => encode_page(&gateway, &found.rows, found.next, cut, detail, order)
+        Ok((found, snapshot)) => encode_page(&gateway, &found.rows, found.next, snapshot, detail, order)
             .unwrap_or_else(|error| error_response(&error.into())),
         Err(failure) => failure_response(&failure),
     }
@@ -175,7 +175,7 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
     let mut is_keys_only = false;
     let mut is_count_only = false;
     let mut is_consistent = None;
-    let mut cut = None;
+    let mut snapshot = None;
     for (name, value) in parse::parameters(uri)? {
         match name.as_str() {
             "start" => range.start = value.into_bytes(),
@@ -203,7 +203,7 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
             }
             "reverse" => order = Order::reversed_if(parse_bool(&name, &value)?),
             "consistent" => is_consistent = Some(parse_bool(&name, &value)?),
-            "cut" => cut = Some(parse::snapshot_id(&value)?),
+            "cut" => snapshot = Some(parse::snapshot_id(&value)?),
             "limit" => limit = Some(value),
             "keys-only" => is_keys_only = parse_bool(&name, &value)?,
             "count-only" => is_count_only = parse_bool(&name, &value)?,
@@ -213,7 +213,7 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
             }
         }
     }
-    let (detail, by_default, rows_most) = match (is_keys_only, is_count_only) {
+    let (detail, limit_default, limit_max) = match (is_keys_only, is_count_only) {
         (false, false) => (ScanDetail::Values, SCAN_ROWS_DEFAULT, SCAN_ROWS_MAX),
         (true, false) => (ScanDetail::Keys, SCAN_ROWS_DEFAULT, SCAN_ROWS_MAX),
         (false, true) if order == Order::Descending => {
@@ -222,9 +222,9 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
         (false, true) => (ScanDetail::Count, COUNT_KEYS_MAX, COUNT_KEYS_MAX),
         (true, true) => return Err(ApiError::bad_request("", "keys-only and count-only exclude each other")),
     };
-    let rows_max = limit.map_or(Ok(by_default), |value| {
-        let limit = value.parse().ok().filter(|limit| (1..=rows_most).contains(limit));
-        limit.ok_or_else(|| ApiError::bad_request("", format!("limit={value}: 1 to {rows_most} are valid")))
+    let rows_max = limit.map_or(Ok(limit_default), |value| {
+        let limit = value.parse().ok().filter(|limit| (1..=limit_max).contains(limit));
+        limit.ok_or_else(|| ApiError::bad_request("", format!("limit={value}: 1 to {limit_max} are valid")))
     })?;
     // Allow one extra zero byte: the previous page's `next` may be the successor of a maximum-length key, see
     // `next_key_as_text`.
@@ -247,9 +247,9 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
         let rest = range.intersection(&KeyRange::of_prefix(&prefix));
         range = rest.ok_or_else(|| ApiError::bad_request("", "start: comes after all keys with the prefix"))?;
     }
-    let consistency = match (is_consistent, cut) {
+    let consistency = match (is_consistent, snapshot) {
         (Some(false), Some(_)) => return Err(ApiError::bad_request("", "consistent=false and cut exclude each other")),
-        (_, Some(cut)) => ScanConsistency::ExistingSnapshot(cut),
+        (_, Some(snapshot)) => ScanConsistency::ExistingSnapshot(snapshot),
         (Some(true), None) => ScanConsistency::NewSnapshot,
         (None, None) if detail != ScanDetail::Count => ScanConsistency::PerPage,
         (_, None) => ScanConsistency::PerKey,

@@ -18,9 +18,9 @@ pub(super) async fn show(gateway: Viewer) -> Response {
 /// Fetches the latest telemetry from all nodes, and returns its events as a timeline.
 pub(super) async fn collect(gateway: &Viewer) -> Timeline {
     let telemetry = &gateway.metrics.telemetry;
-    let answers = gateway.health_checker().copy_telemetry(telemetry, usize::MAX).await;
+    let responses = gateway.health_checker().copy_telemetry(telemetry, usize::MAX).await;
     let missing_nodes =
-        answers.into_iter().filter(|(_, has_answered)| !has_answered).map(|(info, _)| info.name).collect();
+        responses.into_iter().filter(|(_, has_responded)| !has_responded).map(|(info, _)| info.name).collect();
     let mut events = telemetry.events();
     // Show command events only to administrators, because they contain keys and user names.
     if gateway.reauthenticate().caller().require_role(Role::Admin).is_err() {
@@ -31,14 +31,14 @@ pub(super) async fn collect(gateway: &Viewer) -> Timeline {
 
 /// Merges the reports of several nodes about the same peer into one timeline event.
 fn merge_duplicate_reports(events: Vec<NodeEvent>) -> Vec<TimelineEvent> {
-    let mut joined: Vec<TimelineEvent> = Vec::new();
+    let mut merged: Vec<TimelineEvent> = Vec::new();
     for NodeEvent { unix_ms, kind, text, node } in events {
         let at_ms = u64::try_from(unix_ms).unwrap_or_default();
-        let mut recent = joined.iter_mut().rev().take_while(|other| at_ms - other.at_ms <= EVENT_MERGE_WINDOW_MS);
+        let mut recent = merged.iter_mut().rev().take_while(|other| at_ms - other.at_ms <= EVENT_MERGE_WINDOW_MS);
         match recent.find(|other| other.what == text) {
             Some(other) if kind == EventKind::Node && !other.nodes.contains(&node) => other.nodes.push(node),
-            _ => joined.push(TimelineEvent { at_ms, kind: kind.name().into(), what: text, nodes: vec![node] }),
+            _ => merged.push(TimelineEvent { at_ms, kind: kind.name().into(), what: text, nodes: vec![node] }),
         }
     }
-    joined
+    merged
 }

@@ -25,15 +25,15 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     let name = parse::idempotency_key(&head.headers)?;
     let session = ClientSession::from_headers(&head.headers)?;
     let mut body = read_body(gateway, body).await?;
-    let spare = gateway.limits.bodies_bytes_max() - body.len();
+    let uncharged_capacity = gateway.limits.bodies_bytes_max() - body.len();
     // Free the body's bytes but keep its reservation, which from here on covers the parsed keys and values.
     let program = program(&std::mem::take(&mut body.bytes), &gateway.limits)?;
     let Program { conditions, then, otherwise } = &program;
     let entries = conditions.len() + then.len() + otherwise.len();
     // Cap the charge at the size of the memory pool minus the body, which is already charged. Any transaction can then
     // run when the pool is otherwise unused.
-    let counted = spare.min(entries * ENTRY_OVERHEAD_BYTES);
-    let _entries = gateway.budget.requests.try_reserve(counted).map_err(|full| ApiError::for_key("", full))?;
+    let charged_bytes = uncharged_capacity.min(entries * ENTRY_OVERHEAD_BYTES);
+    let _entries = gateway.budget.requests.try_reserve(charged_bytes).map_err(|full| ApiError::for_key("", full))?;
     let _in_flight = gateway.admit("txn").map_err(|full| ApiError::for_key("", full))?;
     let then = BranchSummary::from_steps(then);
     let otherwise = BranchSummary::from_steps(otherwise);
@@ -43,9 +43,9 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
         }
         None => name.map(|name| program.id(name.as_bytes()).with_name(name.as_bytes())),
     };
-    let ran = gateway.transact(program, id).await?;
-    let kinds = if ran.conditions_held { then } else { otherwise };
-    encode_response(gateway, ran, &kinds).map_err(|full| match kinds.has_write {
+    let executed = gateway.transact(program, id).await?;
+    let branch = if executed.conditions_held { then } else { otherwise };
+    encode_response(gateway, executed, &branch).map_err(|full| match branch.has_write {
         // The writes are already applied, so report an unknown outcome. A 503 would claim that nothing happened.
         true => Error::from(full).partially_applied("the transaction is done, but its answer is lost").into(),
         false => ApiError::for_key("", full),
@@ -73,7 +73,7 @@ impl BranchSummary {
 fn encode_response(
     gateway: &Gateway,
     ProgramResult { conditions_held, results }: ProgramResult,
-    kinds: &BranchSummary,
+    branch: &BranchSummary,
 ) -> Result<Response, PoolExhausted> {
     let mut json = JsonBuilder::new(gateway);
     json.push_raw(if conditions_held { r#"{"branch":"then","results":"# } else { r#"{"branch":"else","results":"# });
@@ -82,8 +82,8 @@ fn encode_response(
         return json.finish();
     };
     json.push_raw("[");
-    for (place, (result, has_number)) in results.into_iter().zip(&kinds.step_has_number).enumerate() {
-        json.push_raw(if place == 0 { "{" } else { ",{" });
+    for (index, (result, has_number)) in results.into_iter().zip(&branch.step_has_number).enumerate() {
+        json.push_raw(if index == 0 { "{" } else { ",{" });
         write_result(&mut json, result, *has_number)?;
         json.push_raw("}");
     }

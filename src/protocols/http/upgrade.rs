@@ -47,16 +47,16 @@ fn upgrade_response(upgrade: Result<Upgrade, ApiError>) -> Response {
 /// new leader then has only the store's persisted record, which may predate the node's upgrade.
 fn require_newest_builds(stores: &[StoreInfo], newest: u16) -> Result<(), ApiError> {
     let older = stores.iter().filter(|store| !store.state.is_gone() && store.true_build().0 < newest);
-    let (certain, unheard): (Vec<_>, Vec<_>) =
+    let (confirmed, unconfirmed): (Vec<_>, Vec<_>) =
         older.partition(|store| store.heartbeat_age_ms.is_some() || store.state == StoreState::Down);
     let names = |stores: &[&StoreInfo]| Vec::from_iter(stores.iter().map(|store| store.name.as_str())).join(", ");
-    if !certain.is_empty() {
-        let why = format!("an older build runs on {}: upgrade or remove these nodes first", names(&certain));
-        return Err(ApiError::bad_request("", why));
+    if !confirmed.is_empty() {
+        let reason = format!("an older build runs on {}: upgrade or remove these nodes first", names(&confirmed));
+        return Err(ApiError::bad_request("", reason));
     }
-    if !unheard.is_empty() {
-        let why = format!("Prophet's leader has not heard from {} yet, where an older build ran last", names(&unheard));
-        return Err(Error::new(Cause::Unavailable, why).into());
+    if !unconfirmed.is_empty() {
+        let reason = format!("Prophet's leader has not heard from {} yet, where an older build ran last", names(&unconfirmed));
+        return Err(Error::new(Cause::Unavailable, reason).into());
     }
     Ok(())
 }
@@ -75,9 +75,9 @@ fn versions(gateway: &Viewer, status: &ClusterStatus) -> Result<Upgrade, ApiErro
     };
     let nodes: Vec<_> = status.stores.iter().filter(|store| !store.state.is_gone()).map(node).collect();
     let newest_version = nodes.iter().map(|node| node.build).fold(gateway.status.upgrade.build().0, u16::max);
-    let asks = |store: &StoreInfo| store.upgrade_target.is_some() && !store.state.is_gone();
-    let is_asked = gateway.status.upgrade.is_finishing() || status.stores.iter().any(asks);
-    let finishing = is_asked && version.0 < newest_version;
+    let requests_finish = |store: &StoreInfo| store.upgrade_target.is_some() && !store.state.is_gone();
+    let is_requested = gateway.status.upgrade.is_finishing() || status.stores.iter().any(requests_finish);
+    let finishing = is_requested && version.0 < newest_version;
     Ok(Upgrade { cluster_version: version.0, newest_version, finishing, nodes, error: String::new() })
 }
 

@@ -47,7 +47,7 @@ pub(super) async fn show(gateway: Admin) -> Result<Response, ApiError> {
 pub(super) async fn change(gateway: Admin, body: Body) -> Result<Response, ApiError> {
     let change: Change = read_json(&gateway, body, "the body is not a command").await?;
     let command = <&str>::from(&change);
-    let nodes = match parse_change(change, gateway.env.unix_time()).map_err(|why| ApiError::bad_request("", why))? {
+    let nodes = match parse_change(change, gateway.env.unix_time()).map_err(|reason| ApiError::bad_request("", reason))? {
         ParsedUserChange::PutOrRemove(name, user) => gateway.change_user(name, user).await?,
         ParsedUserChange::Edit(name, edit) => gateway.edit_user(name, edit).await?,
     };
@@ -68,8 +68,8 @@ fn parse_change(change: Change, now: Duration) -> Result<ParsedUserChange, Strin
     Ok(match change {
         Change::Remove { name } => ParsedUserChange::PutOrRemove(name, None),
         Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup } => {
-            if let Some(wrong) = keyspace.as_ref().filter(|keyspace| !User::is_valid_name(keyspace)) {
-                return Err(format!("the keyspace {wrong:.100?}: {}", User::VALID_NAMES));
+            if let Some(invalid) = keyspace.as_ref().filter(|keyspace| !User::is_valid_name(keyspace)) {
+                return Err(format!("the keyspace {invalid:.100?}: {}", User::VALID_NAMES));
             }
             let is_shared = users::is_shared_keyspace(&name, keyspace.as_deref());
             let prefixes_apply = prefixes_apply.unwrap_or(is_shared);
@@ -80,7 +80,7 @@ fn parse_change(change: Change, now: Duration) -> Result<ParsedUserChange, Strin
             ParsedUserChange::PutOrRemove(name, Some(User { may_back_up: backup, keyspace, prefixes_apply, ..user }))
         }
         Change::Rotate { name, token_hash, keep_old } => {
-            let keep_old = parse_user_duration(&keep_old).map_err(|why| format!("keep-old: {why}"))?;
+            let keep_old = parse_user_duration(&keep_old).map_err(|reason| format!("keep-old: {reason}"))?;
             ParsedUserChange::Edit(name, UserEdit::Rotate { token_hash: token(token_hash)?, now, keep_old })
         }
         Change::Grant { name, rights } => ParsedUserChange::Edit(name, UserEdit::Grant(non_empty_rights(rights)?)),

@@ -66,14 +66,14 @@ pub(super) fn store_shards(store: StoreId, routes: Vec<ShardRoute>, quarantined:
 /// Lists all shards of the cluster. A shard that `diagnosis` reports as unavailable is shown without a leader.
 pub(super) fn cluster_shards(mut cluster: ClusterStatus, diagnosis: &Diagnosis) -> Shards {
     cluster.routes.iter_mut().for_each(|route| diagnosis.correct_leader(route));
-    let mut shown = store_shards(cluster.store, cluster.routes, &cluster.quarantined);
-    for shard in shown.shards.iter_mut().flatten() {
-        shard.unserved = diagnosis.unavailable_reason(ShardId(shard.shard_id)).map(|why| match why {
+    let mut shards = store_shards(cluster.store, cluster.routes, &cluster.quarantined);
+    for shard in shards.shards.iter_mut().flatten() {
+        shard.unserved = diagnosis.unavailable_reason(ShardId(shard.shard_id)).map(|reason| match reason {
             health::UnavailableReason::NoMajority => Unserved::NoMajority,
             health::UnavailableReason::NoLeader => Unserved::NoLeader,
         });
     }
-    shown
+    shards
 }
 
 fn shard(ShardRoute { shard, leader, term }: &ShardRoute, quarantined: &BTreeSet<ReplicaId>) -> Shard {

@@ -45,8 +45,8 @@ impl WriteOptions {
         let session = ClientSession::from_headers(headers)?;
         // A session stores one result per write, but a condition with several ETags may need several attempts.
         if session.is_some() && !conditions.need_only_one_attempt() {
-            let why = "client-session: if-match with one ETag or *, and if-none-match: * are valid in a session";
-            return Err(ApiError::bad_request("", why));
+            let reason = "client-session: if-match with one ETag or *, and if-none-match: * are valid in a session";
+            return Err(ApiError::bad_request("", reason));
         }
         Ok(WriteOptions { conditions, ttl, idempotency_key: name.filter(|_| session.is_none()), session })
     }
@@ -76,7 +76,7 @@ impl WriteOptions {
         });
         let deadline = gateway.env.now() + gateway.limits.request_deadline;
         let mut result = gateway.write(write).await;
-        for tries in 1.. {
+        for attempt in 1.. {
             let ConditionResult { is_done, version } = match result {
                 Ok(written) => written.condition_result,
                 failed => return Ok(key_response(name, failed, false)),
@@ -87,13 +87,13 @@ impl WriteOptions {
                 return Ok((version.map(|version| [(header::ETAG, format_etag(version))]), response).into_response());
             };
             assert!(self.session.is_none(), "a further try would leave its session");
-            if tries == ATTEMPTS_MAX || gateway.env.now() >= deadline {
+            if attempt == ATTEMPTS_MAX || gateway.env.now() >= deadline {
                 break;
             }
             probe!(Protocols, "a write with a list of tags is tried again with the version that it has found");
-            let again = Box::pin(gateway.write(self.build_attempt(&key, &edit, when, tries)));
-            let late = || Err(Error::unknown(Cause::Unavailable, "the outcome is unknown (limits.request-deadline)"));
-            result = within(&gateway.env, deadline.since(gateway.env.now()), again).await.unwrap_or_else(late);
+            let retry = Box::pin(gateway.write(self.build_attempt(&key, &edit, when, attempt)));
+            let timed_out = || Err(Error::unknown(Cause::Unavailable, "the outcome is unknown (limits.request-deadline)"));
+            result = within(&gateway.env, deadline.since(gateway.env.now()), retry).await.unwrap_or_else(timed_out);
         }
         Err(ApiError::for_key(
             name,
@@ -104,13 +104,13 @@ impl WriteOptions {
     /// Builds the shard write for one attempt of a conditional request. Each attempt gets its own write id, under which
     /// the shard stores the result for deduplication. If the client retries the request, each attempt therefore gets
     /// the same result as before.
-    fn build_attempt(&self, key: &Bytes, edit: &Edit, when: When, tries: u8) -> wire::Write {
+    fn build_attempt(&self, key: &Bytes, edit: &Edit, when: When, attempt: u8) -> wire::Write {
         let plain = wire::Write::plain(key.clone(), edit.clone());
         let write = wire::Write { when, ttl: self.ttl, detail: WriteDetail::Version, ..plain };
         match &self.idempotency_key {
             // Append one zero byte per attempt. Header values cannot contain zero bytes, so the result cannot collide
             // with another request's idempotency key.
-            Some(name) => write.with_idempotency_key(&[name.as_bytes(), &vec![0; tries.into()]].concat()),
+            Some(name) => write.with_idempotency_key(&[name.as_bytes(), &vec![0; attempt.into()]].concat()),
             None => write,
         }
     }
@@ -118,6 +118,6 @@ impl WriteOptions {
 
 /// Builds the 412 response to a write whose condition did not hold.
 fn precondition_failed(name: &str, version: Option<u64>) -> Response {
-    let why = format!("nothing was changed, since {}", condition_failed_message(version));
-    error_response(&ApiError::new(StatusCode::PRECONDITION_FAILED, name, why))
+    let reason = format!("nothing was changed, since {}", condition_failed_message(version));
+    error_response(&ApiError::new(StatusCode::PRECONDITION_FAILED, name, reason))
 }

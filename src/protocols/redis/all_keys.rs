@@ -29,7 +29,7 @@ const PAGE_ROWS: Threshold<usize> = threshold!("redis-page-rows", 1000);
 pub(super) const PAGE_BYTES: usize = 1 << 20;
 /// The number of pages' worth of keys that `DBSIZE` counts per scan request. Counting needs no memory, so its requests
 /// can cover more keys.
-const COUNT_PAGES: usize = 10;
+const DBSIZE_PAGES_PER_REQUEST: usize = 10;
 /// The estimated memory overhead of each key that `KEYS` returns, in bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
 /// The maximum total size in bytes of the keys that `KEYS` returns.
@@ -64,7 +64,7 @@ pub(super) async fn count(gateway: &Gateway) -> Result<Reply, Error> {
     while let Some(start) = next {
         let range = KeyRange { start: start.to_vec(), end: Vec::new() };
         let counted =
-            gateway.scan(ScanDetail::Count, range, Order::Ascending, COUNT_PAGES * PAGE_ROWS.get(), PAGE_BYTES).await?;
+            gateway.scan(ScanDetail::Count, range, Order::Ascending, DBSIZE_PAGES_PER_REQUEST * PAGE_ROWS.get(), PAGE_BYTES).await?;
         count += counted.count as i64;
         next = counted.next;
     }
@@ -134,10 +134,10 @@ impl KeyFilter for MatchingKeys<'_> {
             return Err(Error::invalid("too many keys match; SCAN finds them in parts"));
         }
         let mut memory = lock(&self.memory);
-        if let Ok(share) = &mut *memory
-            && let Err(halt) = self.batch.try_reserve_reply(share, bytes)
+        if let Ok(reservation) = &mut *memory
+            && let Err(error) = self.batch.try_reserve_reply(reservation, bytes)
         {
-            *memory = Err(halt);
+            *memory = Err(error);
         }
         if memory.is_ok() { Ok(()) } else { Err(PoolExhausted.into()) }
     }

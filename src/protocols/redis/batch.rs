@@ -26,7 +26,7 @@ pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_millis(2500);
 const COMMIT_TIME_RESERVE: Duration = Duration::from_millis(150);
 /// How long the replies of a pipeline may stay buffered, not counting the command in progress. A client that receives
 /// nothing within its timeout resends the whole pipeline.
-const FLUSH_AFTER: Duration = Duration::from_millis(200);
+const REPLY_FLUSH_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The maximum number of *lanes*, the independent command sequences of a pipeline, that a connection runs concurrently.
 pub(super) const CONCURRENT_LANES_MAX: Threshold<usize> = threshold!("redis-keys-at-once", 64);
 /// The bytes of requests, and likewise of replies, that each connection may hold without reserving memory. This keeps
@@ -156,7 +156,7 @@ impl CommandBatch {
 
     /// Returns whether the client has waited so long that the buffered replies should be flushed.
     pub fn is_flush_due(&self) -> bool {
-        self.gateway.env.now().since(self.flushed_at) >= FLUSH_AFTER
+        self.gateway.env.now().since(self.flushed_at) >= REPLY_FLUSH_DELAY_MAX
     }
 
     /// Records that the buffered replies have been flushed.
@@ -203,19 +203,19 @@ impl CommandBatch {
     where
         CommandError: From<F>,
     {
-        let left = self.deadline - self.gateway.env.now();
-        if left.is_zero() || self.has_timed_out() {
+        let remaining = self.deadline - self.gateway.env.now();
+        if remaining.is_zero() || self.has_timed_out() {
             probe!(Protocols, "the rest of a pipeline is not begun after a late command");
             return Err(CommandError::Failed(Error::new(Cause::Unavailable, "the commands before it took too long")));
         }
-        let late = || {
+        let timed_out = || {
             self.has_timed_out.store(true, Ordering::Relaxed);
-            let why = "no answer in time";
-            if is_read { Error::new(Cause::Unavailable, why) } else { Error::unknown(Cause::Unavailable, why) }
+            let reason = "no answer in time";
+            if is_read { Error::new(Cause::Unavailable, reason) } else { Error::unknown(Cause::Unavailable, reason) }
         };
-        match within(&self.gateway.env, left, work).await {
+        match within(&self.gateway.env, remaining, work).await {
             Some(result) => Ok(result?),
-            None => Err(CommandError::Failed(late())),
+            None => Err(CommandError::Failed(timed_out())),
         }
     }
 
@@ -224,8 +224,8 @@ impl CommandBatch {
         &self,
         work: impl Future<Output = Result<T, CommandError>>,
     ) -> Result<T, CommandError> {
-        let left = (self.deadline - self.gateway.env.now()).saturating_sub(COMMIT_TIME_RESERVE);
-        within(&self.gateway.env, left, work).await.unwrap_or_else(|| {
+        let remaining = (self.deadline - self.gateway.env.now()).saturating_sub(COMMIT_TIME_RESERVE);
+        within(&self.gateway.env, remaining, work).await.unwrap_or_else(|| {
             self.has_timed_out.store(true, Ordering::Relaxed);
             Err(Error::new(Cause::Unavailable, "no answer in time").into())
         })
@@ -255,15 +255,15 @@ impl CommandBatch {
 
     /// Resizes `memory` to cover a reply of `bytes` bytes, without waiting.
     pub fn try_reserve_reply(&self, memory: &mut Reservation, bytes: usize) -> Result<(), CommandError> {
-        let counted = if self.needs_reservation(bytes) { bytes } else { 0 };
-        let more = counted.saturating_sub(memory.size());
+        let charged_bytes = if self.needs_reservation(bytes) { bytes } else { 0 };
+        let more = charged_bytes.saturating_sub(memory.size());
         // Leave half of the memory pool free while several lanes (independent command sequences) of a pipeline run
         // concurrently. Replies are sent in order, so this reply keeps its memory until all earlier commands have
         // replied. If it took the last memory, an earlier command in another lane could never get any.
         if self.running_lanes > 1 && more > 0 && !self.gateway.budget.responses.leaves_half_free(more) {
             return Err(CommandError::NeedsMemory(bytes));
         }
-        self.gateway.budget.responses.resize(memory, counted).map_err(|_| CommandError::NeedsMemory(bytes))
+        self.gateway.budget.responses.resize(memory, charged_bytes).map_err(|_| CommandError::NeedsMemory(bytes))
     }
 
     /// Resizes `memory` to `bytes` in `pool`, waiting for other commands to free memory if necessary.
@@ -288,7 +288,7 @@ impl CommandBatch {
     {
         loop {
             match work().await {
-                Ok(held) => return Ok(held),
+                Ok(reply) => return Ok(reply),
                 Err(CommandError::Failed(failure)) => return Err(failure),
                 Err(CommandError::NeedsMemory(_)) if self.deadline <= self.gateway.env.now() => {
                     return Err(Error::from(PoolExhausted));

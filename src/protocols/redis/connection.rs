@@ -92,12 +92,12 @@ pub(crate) async fn serve(
 async fn run(shared: Arc<ServerState>, gateway: Gateway, connection: Connection) {
     let mut session = Session::new(shared, gateway.clone());
     let mut socket = Socket::new(gateway, connection);
-    if let Err(why) = serve_requests(&mut session, &mut socket).await {
-        if !matches!(why, DisconnectReason::Io(_)) {
-            socket.push_reply(Reply::Error(format!("ERR {why}")).into(), 2);
+    if let Err(reason) = serve_requests(&mut session, &mut socket).await {
+        if !matches!(reason, DisconnectReason::Io(_)) {
+            socket.push_reply(Reply::Error(format!("ERR {reason}")).into(), 2);
             let _ = socket.flush().await;
         }
-        log::debug!(%why, "a Redis connection ended early");
+        log::debug!(%reason, "a Redis connection ended early");
     }
     // Free the session's memory and its `CLIENT LIST` entry now, since closing may wait for the client.
     drop(session);
@@ -125,15 +125,15 @@ impl PendingRequests {
 
     /// Parses the requests that have already arrived, up to the limits of one batch.
     fn read_batch(&mut self, gateway: &Gateway, socket: &mut Socket) -> Result<(), ProtocolError> {
-        let is_known = gateway.caller().require_role(Role::Client).is_ok();
-        let allowed = if is_known {
+        let is_authenticated = gateway.caller().require_role(Role::Client).is_ok();
+        let allowed = if is_authenticated {
             RequestLimits { bytes: gateway.limits.body_bytes_max, args: ARGS_MAX }
         } else {
             UNAUTHENTICATED_LIMITS
         };
         // Parse one request at a time until the client is authenticated, so that the request after `AUTH` gets the
         // user's limits.
-        let requests_max = if is_known { BATCH_REQUESTS_MAX.get() } else { 1 };
+        let requests_max = if is_authenticated { BATCH_REQUESTS_MAX.get() } else { 1 };
         while self.requests.len() < requests_max {
             let request = self.reader.next(&mut socket.input, allowed)?;
             let bytes = request.as_ref().map_or(0, Request::memory);
@@ -167,10 +167,10 @@ impl PendingRequests {
 }
 
 async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<(), DisconnectReason> {
-    let mut arrived = PendingRequests::default();
+    let mut pending = PendingRequests::default();
     let mut is_pipeline = false;
     let mut closing_since = None;
-    let mut pace = PipelineLimits::new(session.order());
+    let mut pipeline_limits = PipelineLimits::new(session.order());
     let mut write_failed_at = None;
     while !session.should_close() {
         let gateway = session.gateway();
@@ -187,33 +187,33 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
             session.has_token() && matches!(gateway.caller(), Caller::Unauthenticated(_)),
             "the user of an open Redis connection is removed"
         );
-        arrived.bytes = session.queued_memory();
-        let taken = arrived.read_batch(&gateway, socket);
-        let requests = std::mem::take(&mut arrived.requests);
-        if requests.is_empty() && taken.is_ok() {
-            probe!(Protocols, arrived.reader.has_partial_request(), "a Redis request arrives in parts");
-            socket.await_request(arrived.reader.has_partial_request());
-            let is_open = match arrived.memory.size() {
+        pending.bytes = session.queued_memory();
+        let parse_result = pending.read_batch(&gateway, socket);
+        let requests = std::mem::take(&mut pending.requests);
+        if requests.is_empty() && parse_result.is_ok() {
+            probe!(Protocols, pending.reader.has_partial_request(), "a Redis request arrives in parts");
+            socket.await_request(pending.reader.has_partial_request());
+            let is_open = match pending.memory.size() {
                 0 => socket.read().await?,
                 _ => within(&gateway.env, IDLE_TIMEOUT, socket.read()).await.ok_or(DisconnectReason::IdleTimeout)??,
             };
             // After a script with an unknown outcome, keep the connection open briefly. django-redis then repeats the
             // increment with plain commands, which `Session::reject_script_fallback` can reject only if they arrive on
             // this connection.
-            let expects_more = is_pipeline || session.is_script_in_doubt();
+            let expects_more = is_pipeline || session.is_script_outcome_unknown();
             if !(is_open || expects_more && socket.read_with_short_timeout().await) {
                 return Ok(());
             }
             continue;
         }
         socket.begin_request();
-        let is_last = !socket.has_input() && !arrived.reader.has_partial_request();
-        let mut batch = CommandBatch::new(gateway, requests.len() == 1 && is_last && !is_pipeline, pace);
+        let is_last = !socket.has_input() && !pending.reader.has_partial_request();
+        let mut batch = CommandBatch::new(gateway, requests.len() == 1 && is_last && !is_pipeline, pipeline_limits);
         // Reject writes after a failed one only for a limited time. A client shared by many callers may pipeline
         // without ever pausing, and would be rejected forever.
         batch.write_failed_at =
             write_failed_at.filter(|at| is_pipeline && batch.gateway.env.now().since(*at) < COMMAND_TIMEOUT);
-        batch.lacks_reservation = !arrived.reserve_memory(&batch.gateway);
+        batch.lacks_reservation = !pending.reserve_memory(&batch.gateway);
         // While closing, reply to the rest of a pipeline with errors. Without replies, the client would resend the
         // whole pipeline, including the commands already executed.
         batch.is_port_closing =
@@ -221,15 +221,15 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
         let count = requests.len() as u64;
         session.stats().commands.fetch_add(count, Ordering::Relaxed);
         execute_batch(session, requests, &mut batch, socket).await?;
-        pace = batch.pipeline_limits;
+        pipeline_limits = batch.pipeline_limits;
         write_failed_at = batch.write_failed_at;
         session.update_client_entry(&batch.gateway, count);
         session.stats().hits.fetch_add(batch.hits, Ordering::Relaxed);
         session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
         socket.flush().await?;
-        taken?;
+        parse_result?;
         // If more input has already arrived, the client sent it without waiting for the replies, so it is pipelining.
-        is_pipeline = socket.has_input() || arrived.reader.has_partial_request();
+        is_pipeline = socket.has_input() || pending.reader.has_partial_request();
     }
     Ok(())
 }
@@ -257,11 +257,11 @@ async fn execute_batch(
             }
             other => {
                 std::mem::take(&mut pipeline).run(batch, session.protocol(), socket).await?;
-                let held = match other {
+                let reply = match other {
                     Ok(command) => session.run(command, batch).await,
                     Err(error) => session.refuse(error).into(),
                 };
-                socket.push_reply(held, session.protocol());
+                socket.push_reply(reply, session.protocol());
                 if session.should_close() {
                     return Ok(());
                 }
@@ -275,15 +275,15 @@ async fn execute_batch(
 /// Parses a request into a command, or returns its error reply.
 fn parse_request(request: Request, session: &mut Session, batch: &CommandBatch) -> Result<Command, Reply> {
     let max = batch.gateway.limits.body_bytes_max;
-    let (name, why) = match request {
+    let (name, reason) = match request {
         Request::Args(args) => {
             let command = parse(&args, batch.gateway.env.unix_time().as_millis() as u64).map_err(Reply::Error)?;
             session.check_database(&command, batch)?;
             return Ok(command);
         }
-        Request::Skipped(name, why) => (name, why),
+        Request::Skipped(name, reason) => (name, reason),
     };
-    let failure = match why {
+    let failure = match reason {
         SkipReason::TooLong => Error::invalid(format!(
             "the request has more than {max} bytes (limits.body-bytes-max) or {ARGS_MAX} arguments"
         )),

@@ -17,7 +17,7 @@ use matrixkv_node::gateway::Gateway;
 const CURSORS_MAX: usize = 16_384;
 /// A `SCAN` cursor counts as stale once this many newer cursors have been issued to the same connection. Stale cursors
 /// are evicted first, so a long scan evicts its own old cursors rather than those of other connections.
-const RECENT_MAX: usize = 8;
+const RECENT_CURSORS_MAX: usize = 8;
 /// The maximum total size in bytes of the keys in the cursor table.
 const BYTES_MAX: usize = 4 << 20;
 /// How often a scan may restart after losing its position. Without a limit, a scan that alternates between nodes that
@@ -90,7 +90,7 @@ impl CursorTable {
             *self = CursorTable::default();
         }
         let mut recent = lock(&recent.0);
-        if recent.len() == RECENT_MAX {
+        if recent.len() == RECENT_CURSORS_MAX {
             self.stale.extend(recent.pop_front().filter(|oldest| self.by_serial.contains_key(oldest)));
         }
         recent.push_back(serial);

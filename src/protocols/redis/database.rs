@@ -63,6 +63,6 @@ fn uses_selected_database(command: &Command) -> bool {
         Command::OnKeys(..) => true,
         // `FLUSHALL` applies to all databases, regardless of which one is selected.
         Command::Invalid(_) | Command::Other(CommandName::FlushAll, _) => false,
-        Command::Other(name, _) => name.is_on_all_keys() || name.runs_script() || *name == CommandName::Watch,
+        Command::Other(name, _) => name.covers_all_keys() || name.runs_script() || *name == CommandName::Watch,
     }
 }

@@ -68,8 +68,8 @@ mod tests {
         ] {
             assert_eq!(add(left.as_bytes(), right.as_bytes()).as_deref(), Ok(sum));
         }
-        for wrong in ["", "abc", "1 ", "nan", "1_0", "1e5000", "1e-9223372036854775807", &"0".repeat(6000)] {
-            assert_eq!(add(wrong.as_bytes(), b"1"), Err(NOT_FLOAT_ERROR), "{wrong}");
+        for invalid in ["", "abc", "1 ", "nan", "1_0", "1e5000", "1e-9223372036854775807", &"0".repeat(6000)] {
+            assert_eq!(add(invalid.as_bytes(), b"1"), Err(NOT_FLOAT_ERROR), "{invalid}");
         }
         assert_eq!([add(b"inf", b"1"), add(b"9e4931", b"9e4931")], [Err(NOT_FINITE_ERROR), Err(NOT_FINITE_ERROR)]);
     }

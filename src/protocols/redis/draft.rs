@@ -19,7 +19,7 @@ use super::{
 /// The limit on the zero padding that the `SETRANGE` commands of one transaction may generate, as a multiple of the
 /// maximum value size. Without it, a short transaction could generate huge values over and over, deleting each in
 /// between.
-const PADDING_VALUES_MAX: usize = 4;
+const PADDING_FACTOR_MAX: usize = 4;
 
 /// How the per-key replies of a command are combined into one reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,7 +123,7 @@ pub(super) fn is_storable(key: &[u8], limits: &Limits) -> bool {
 
 /// The working copy of a transaction's keys, with the effects of the commands evaluated so far.
 pub(super) struct TxnDraft {
-    slots: BTreeMap<Bytes, WorkingKey>,
+    working_keys: BTreeMap<Bytes, WorkingKey>,
     pub clock: CommandClock,
     pub limits: Limits,
     /// The total bytes by which values have grown beyond the data in the commands, such as the zero padding of
@@ -136,35 +136,35 @@ pub(super) struct TxnDraft {
 impl TxnDraft {
     /// Creates a working copy from the `observed` state of the keys. It must contain every key that the commands use,
     /// except for keys of an invalid length.
-    pub fn new(seen: &BTreeMap<Bytes, ObservedKey>, clock: CommandClock, limits: &Limits) -> TxnDraft {
-        let slots = seen.iter().map(|(key, seen)| (key.clone(), WorkingKey::new(seen))).collect();
-        TxnDraft { slots, clock, limits: limits.clone(), grown_bytes: 0, written_bytes: 0 }
+    pub fn new(observed: &BTreeMap<Bytes, ObservedKey>, clock: CommandClock, limits: &Limits) -> TxnDraft {
+        let working_keys = observed.iter().map(|(key, observed)| (key.clone(), WorkingKey::new(observed))).collect();
+        TxnDraft { working_keys, clock, limits: limits.clone(), grown_bytes: 0, written_bytes: 0 }
     }
 
     /// Evaluates a command, and returns its reply. After an `Err`, the whole transaction must be aborted.
     pub fn run(&mut self, command: &KeyCommand) -> Result<Reply, Error> {
-        if let Err(why) = command.check_sizes(&self.limits) {
-            return Ok(Reply::Error(format!("ERR {why}")));
+        if let Err(reason) = command.check_sizes(&self.limits) {
+            return Ok(Reply::Error(format!("ERR {reason}")));
         }
         let reply = match command {
             KeyCommand::PerKey((parts, combine)) => combine.merge(self.run_per_key(parts)),
             KeyCommand::SetAllIfAbsent(parts) => {
-                let are_new = !parts.iter().any(|(key, _)| self.slots[key].exists());
-                if are_new {
+                let are_all_absent = !parts.iter().any(|(key, _)| self.working_keys[key].exists());
+                if are_all_absent {
                     self.run_per_key(parts);
                 }
-                Reply::Number(are_new.into())
+                Reply::Number(are_all_absent.into())
             }
             KeyCommand::Rename { from, to, may_replace } => self.rename(from, to, *may_replace),
             KeyCommand::Copy { from, to, may_replace } => Reply::Number(self.copy(from, to, *may_replace).into()),
         };
-        if self.grown_bytes > PADDING_VALUES_MAX * self.limits.value_bytes_max {
-            let why = format!("the commands would fill in more than {PADDING_VALUES_MAX} times limits.value-bytes-max");
-            return Err(Error::invalid(why));
+        if self.grown_bytes > PADDING_FACTOR_MAX * self.limits.value_bytes_max {
+            let reason = format!("the commands would fill in more than {PADDING_FACTOR_MAX} times limits.value-bytes-max");
+            return Err(Error::invalid(reason));
         }
         if self.written_bytes > 2 * self.limits.body_bytes_max {
-            let why = "the commands would write more than twice limits.body-bytes-max";
-            return Err(Error::invalid(why));
+            let reason = "the commands would write more than twice limits.body-bytes-max";
+            return Err(Error::invalid(reason));
         }
         Ok(reply)
     }
@@ -172,31 +172,31 @@ impl TxnDraft {
     /// Runs `commands` with the clock set to `unix_time`. A script's `EXPIREAT` must be relative to the time that its
     /// `TIME` command returns.
     pub fn at_time<T>(&mut self, unix_time: u64, commands: impl FnOnce(&mut TxnDraft) -> T) -> T {
-        let own = std::mem::replace(&mut self.clock.unix_millis, unix_time);
+        let original_time = std::mem::replace(&mut self.clock.unix_millis, unix_time);
         let result = commands(self);
-        self.clock.unix_millis = own;
+        self.clock.unix_millis = original_time;
         result
     }
 
     /// Returns the net change to each key that the commands have written.
     pub fn changes(self) -> BTreeMap<Bytes, Change> {
-        self.slots.into_iter().filter_map(|(key, slot)| Some((key, slot.change()?))).collect()
+        self.working_keys.into_iter().filter_map(|(key, working_key)| Some((key, working_key.change()?))).collect()
     }
 
     fn run_per_key(&mut self, parts: &[(Bytes, SingleKeyCommand)]) -> Vec<Reply> {
         let clock = self.clock;
         let value_bytes_max = self.limits.value_bytes_max;
         let run = |(key, command): &(Bytes, SingleKeyCommand)| {
-            let before = self.slots[key].length();
-            let reply = self.edit(key, |slot| command.apply(slot, clock, value_bytes_max));
-            self.grown_bytes += self.slots[key].length().saturating_sub(before + command.bytes());
+            let before = self.working_keys[key].length();
+            let reply = self.edit(key, |working_key| command.apply(working_key, clock, value_bytes_max));
+            self.grown_bytes += self.working_keys[key].length().saturating_sub(before + command.bytes());
             reply
         };
         parts.iter().map(run).collect()
     }
 
     fn rename(&mut self, from: &Bytes, to: &Bytes, may_replace: bool) -> Reply {
-        if !self.slots[from].exists() {
+        if !self.working_keys[from].exists() {
             return Reply::Error("ERR no such key".into());
         }
         let is_done = from != to && self.copy(from, to, may_replace);
@@ -208,16 +208,16 @@ impl TxnDraft {
 
     /// Copies the value and TTL of `from` to `to`, and returns whether it did.
     fn copy(&mut self, from: &Bytes, to: &Bytes, may_replace: bool) -> bool {
-        let ttl = self.slots[from].ttl();
-        let value = self.slots[from].value().filter(|_| may_replace || !self.slots[to].exists());
-        value.cloned().map(|value| self.edit(to, |slot| slot.put(value, Some(ttl)))).is_some()
+        let ttl = self.working_keys[from].ttl();
+        let value = self.working_keys[from].value().filter(|_| may_replace || !self.working_keys[to].exists());
+        value.cloned().map(|value| self.edit(to, |working_key| working_key.put(value, Some(ttl)))).is_some()
     }
 
     fn edit<T>(&mut self, key: &Bytes, edit: impl FnOnce(&mut WorkingKey) -> T) -> T {
-        let slot = self.slots.get_mut(key).expect("a draft has all keys of its commands");
-        self.written_bytes -= slot.written_bytes();
-        let result = edit(slot);
-        self.written_bytes += slot.written_bytes();
+        let working_key = self.working_keys.get_mut(key).expect("a draft has all keys of its commands");
+        self.written_bytes -= working_key.written_bytes();
+        let result = edit(working_key);
+        self.written_bytes += working_key.written_bytes();
         result
     }
 }

@@ -6,7 +6,7 @@ use super::resp::Reply;
 
 /// Returns the error reply for a failed command. `is_unpipelined` is whether the client waits for this reply before it
 /// sends anything else.
-pub(super) fn reply(error: &Error, is_alone: bool) -> Reply {
+pub(super) fn reply(error: &Error, is_unpipelined: bool) -> Reply {
     if error.outcome() == Outcome::Unknown {
         return Reply::Error(format!("UNKNOWN the command may have happened: {error}"));
     }
@@ -29,7 +29,7 @@ pub(super) fn reply(error: &Error, is_alone: bool) -> Reply {
         | Cause::Internal => {
             // Clients treat `LOADING` like a broken connection, and retry. In a pipeline they would resend all
             // commands, so use `NOTDONE` there.
-            let word = if is_alone { "LOADING" } else { "NOTDONE" };
+            let word = if is_unpipelined { "LOADING" } else { "NOTDONE" };
             format!("{word} the command did not happen, and may be tried again: {error}")
         }
     })

@@ -28,7 +28,7 @@ impl CommandBatch {
         // Resize the memory reservation to the actual size of the reply. Only a read may fail for lack of memory here:
         // a write has already taken effect, and its memory was reserved beforehand.
         self.try_reserve_reply(&mut memory, reply.bytes())
-            .or_else(|halt| if command.is_read() { Err(halt) } else { Ok(()) })?;
+            .or_else(|error| if command.is_read() { Err(error) } else { Ok(()) })?;
         Ok(ReservedReply { reply: combine.merge(vec![reply]), memory })
     }
 
@@ -41,9 +41,9 @@ impl CommandBatch {
     ) -> Result<Reply, CommandError> {
         let Some(op) = command.to_op(key, || self.clock()) else {
             let command = KeyCommand::PerKey((vec![(key.clone(), command.clone())], ReplyCombiner::One));
-            let held = Box::pin(self.transact_one(TxnCommand::OnKeys(command))).await?;
-            *memory = held.memory;
-            return Ok(held.reply);
+            let reserved = Box::pin(self.transact_one(TxnCommand::OnKeys(command))).await?;
+            *memory = reserved.memory;
+            return Ok(reserved.reply);
         };
         let is_read = command.is_read();
         let _in_flight = self.admit(is_read).await?;
@@ -66,9 +66,9 @@ impl CommandBatch {
         write: &Write,
         memory: &mut Reservation,
     ) -> Result<Option<Reply>, CommandError> {
-        let answers = &self.gateway.budget.responses;
+        let pool = &self.gateway.budget.responses;
         let longest = self.gateway.limits.value_bytes_max;
-        if answers.leaves_half_free(longest) && answers.resize(memory, longest).is_ok() {
+        if pool.leaves_half_free(longest) && pool.resize(memory, longest).is_ok() {
             return Ok(None);
         }
         let found = plain_read(&self.gateway, &write.key).await?.found;
@@ -77,8 +77,8 @@ impl CommandBatch {
         // Reserve memory only if no other commands of the pipeline are running concurrently. Replies are sent in order,
         // so this one would keep its memory until the earlier commands have replied, and they may need that memory to
         // do so.
-        let may_take = self.running_lanes == 1;
-        if !may_take && self.needs_reservation(reply.bytes()) {
+        let may_reserve = self.running_lanes == 1;
+        if !may_reserve && self.needs_reservation(reply.bytes()) {
             return Err(CommandError::NeedsMemory(reply.bytes()));
         }
         self.try_reserve_reply(memory, reply.bytes())?;
@@ -89,7 +89,7 @@ impl CommandBatch {
         // unconditionally.
         drop(reply);
         *memory = Reservation::default();
-        if !may_take {
+        if !may_reserve {
             return Err(CommandError::NeedsMemory(longest));
         }
         self.reserve(&self.gateway.budget.responses, memory, longest).await?;

@@ -38,7 +38,7 @@ impl GlobPattern {
         loop {
             let word = elements / 64;
             let bit = 1 << (elements % 64);
-            let mut take = |letter: u8| byte_masks[usize::from(letter) * words + word] |= bit;
+            let mut take = |byte: u8| byte_masks[usize::from(byte) * words + word] |= bit;
             pattern = match pattern {
                 [] => return Ok(GlobPattern { prefix, elements, byte_masks, star_mask }),
                 [b'*', rest @ ..] => {
@@ -51,12 +51,12 @@ impl GlobPattern {
                     rest
                 }
                 [b'[', rest @ ..] => {
-                    let (letters, rest) = parse_class(rest);
-                    (0..=u8::MAX).filter(|letter| letters[usize::from(*letter)]).for_each(take);
+                    let (members, rest) = parse_class(rest);
+                    (0..=u8::MAX).filter(|byte| members[usize::from(*byte)]).for_each(take);
                     rest
                 }
-                [b'\\', letter, rest @ ..] | [letter, rest @ ..] => {
-                    take(*letter);
+                [b'\\', byte, rest @ ..] | [byte, rest @ ..] => {
+                    take(*byte);
                     rest
                 }
             };
@@ -76,12 +76,12 @@ impl GlobPattern {
         }
         let mut states = vec![0_u64; self.elements / 64 + 1];
         states[0] = 1;
-        for letter in text {
-            let takes = &self.byte_masks[usize::from(*letter) * self.star_mask.len()..];
+        for byte in text {
+            let mask = &self.byte_masks[usize::from(*byte) * self.star_mask.len()..];
             let mut carry = 0;
             let mut any = 0;
-            for ((state, takes), stars) in states.iter_mut().zip(takes).zip(&self.star_mask) {
-                let moved = *state & takes;
+            for ((state, mask), stars) in states.iter_mut().zip(mask).zip(&self.star_mask) {
+                let moved = *state & mask;
                 *state = (moved << 1) | carry | (*state & stars);
                 carry = moved >> 63;
                 any |= *state;
@@ -100,8 +100,8 @@ fn literal_prefix(mut pattern: &[u8]) -> Vec<u8> {
     loop {
         match pattern {
             [] | [b'*' | b'?' | b'[', ..] => return prefix,
-            [b'\\', letter, rest @ ..] | [letter, rest @ ..] => {
-                prefix.push(*letter);
+            [b'\\', byte, rest @ ..] | [byte, rest @ ..] => {
+                prefix.push(*byte);
                 pattern = rest;
             }
         }
@@ -115,17 +115,17 @@ fn parse_class(pattern: &[u8]) -> ([bool; BYTE_VALUES], &[u8]) {
         [b'^', rest @ ..] => (true, rest),
         rest => (false, rest),
     };
-    let mut letters = [is_negated; BYTE_VALUES];
+    let mut members = [is_negated; BYTE_VALUES];
     loop {
         let range: RangeInclusive<u8>;
         (range, rest) = match rest {
-            [] => return (letters, rest),
-            [b']', rest @ ..] => return (letters, rest),
+            [] => return (members, rest),
+            [b']', rest @ ..] => return (members, rest),
             [b'\\', one, rest @ ..] => (*one..=*one, rest),
             [from, b'-', to, rest @ ..] => (*from.min(to)..=*from.max(to), rest),
             [one, rest @ ..] => (*one..=*one, rest),
         };
-        letters[usize::from(*range.start())..=usize::from(*range.end())].fill(!is_negated);
+        members[usize::from(*range.start())..=usize::from(*range.end())].fill(!is_negated);
     }
 }
 
@@ -146,8 +146,8 @@ mod tests {
         match (pattern, text) {
             ([], _) => text.is_empty(),
             ([b'*', rest @ ..], _) => (0..=text.len()).any(|skipped| reference_match(rest, &text[skipped..])),
-            ([wanted, rest @ ..], [letter, later @ ..]) => {
-                [*letter, b'?'].contains(wanted) && reference_match(rest, later)
+            ([wanted, rest @ ..], [byte, later @ ..]) => {
+                [*byte, b'?'].contains(wanted) && reference_match(rest, later)
             }
             _ => false,
         }

@@ -19,7 +19,7 @@ const KEYS_AFTER_FAILURE_MAX: usize = 16;
 const GROUP_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 /// If a group of pipelined commands on several shards takes this long, the limit on its size is halved, so that the
 /// next group does not time out.
-const SLOW_COMMIT: Duration = Duration::from_millis(1250);
+const SLOW_GROUP_THRESHOLD: Duration = Duration::from_millis(1250);
 /// After a success, the maximum number of keys in a single-shard group of pipelined commands grows by itself divided by
 /// this number. Growth is fast, since a failed single-shard group wastes only one request.
 const ONE_SHARD_GROWTH_DIVISOR: usize = 4;
@@ -71,8 +71,8 @@ pub(super) struct PipelineLimits {
 struct KeyLimit(usize);
 
 impl KeyLimit {
-    fn grow(&mut self, part: usize) {
-        self.0 = (self.0 + self.0 / part).min(GROUP_KEYS_MAX.get() * LIMIT_SCALE);
+    fn grow(&mut self, divisor: usize) {
+        self.0 = (self.0 + self.0 / divisor).min(GROUP_KEYS_MAX.get() * LIMIT_SCALE);
     }
 
     fn lower_to(&mut self, keys: usize) {
@@ -95,17 +95,17 @@ impl PipelineLimits {
     /// Adjusts the size limits after a round of attempts. Each attempt is a group of pipelined commands, given with the
     /// number of its commands that completed. `waited` is how long the first command has been waiting. If a group
     /// completed no command, the next group is smaller, so that retries terminate.
-    pub fn adapt(&mut self, tries: impl Iterator<Item = (CommandGroup, usize)>, waited: Duration) {
+    pub fn adapt(&mut self, attempts: impl Iterator<Item = (CommandGroup, usize)>, waited: Duration) {
         self.within_shard.grow(ONE_SHARD_GROWTH_DIVISOR);
         self.across_shards.grow(MULTI_SHARD_GROWTH_DIVISOR);
-        for (group, answered) in tries.filter(|(group, _)| group.commands > 1) {
-            if answered == 0 && waited >= GROUP_RETRY_TIMEOUT {
+        for (group, completed) in attempts.filter(|(group, _)| group.commands > 1) {
+            if completed == 0 && waited >= GROUP_RETRY_TIMEOUT {
                 self.within_shard.lower_to(1);
                 self.across_shards.lower_to(1);
-            } else if answered < group.commands {
+            } else if completed < group.commands {
                 let limit = if group.is_one_shard { &mut self.within_shard } else { &mut self.across_shards };
-                limit.lower_to((group.keys / 2).min(KEYS_AFTER_FAILURE_MAX).max(answered));
-            } else if !group.is_one_shard && waited >= SLOW_COMMIT {
+                limit.lower_to((group.keys / 2).min(KEYS_AFTER_FAILURE_MAX).max(completed));
+            } else if !group.is_one_shard && waited >= SLOW_GROUP_THRESHOLD {
                 self.across_shards.lower_to(group.keys / 2);
             }
         }
@@ -117,21 +117,21 @@ mod tests {
     use super::*;
 
     /// Simulates one attempt of a multi-shard group of commands of the maximum size, and returns the new size limit.
-    fn limit_after(pace: &mut PipelineLimits, succeeds: bool, waited: Duration) -> usize {
-        let keys = pace.keys_max(false);
+    fn limit_after(pipeline_limits: &mut PipelineLimits, succeeds: bool, waited: Duration) -> usize {
+        let keys = pipeline_limits.keys_max(false);
         let group = CommandGroup { commands: keys, keys, is_one_shard: false, has_repeated_writes: false };
-        pace.adapt([(group, if succeeds { keys } else { 0 })].into_iter(), waited);
-        pace.keys_max(false)
+        pipeline_limits.adapt([(group, if succeeds { keys } else { 0 })].into_iter(), waited);
+        pipeline_limits.keys_max(false)
     }
 
     #[test]
     fn groups_shrink_quickly_on_conflicts_and_grow_slowly() {
-        let mut pace = PipelineLimits::new(PipelineOrder::Connection);
-        assert_eq!([(); 5].map(|()| limit_after(&mut pace, false, Duration::ZERO)), [16, 8, 4, 2, 1]);
-        assert_eq!(pace.keys_max(true), KEYS_MAX, "one shard's commands still share a request");
-        let limits = [(); 130].map(|()| limit_after(&mut pace, true, Duration::ZERO));
+        let mut pipeline_limits = PipelineLimits::new(PipelineOrder::Connection);
+        assert_eq!([(); 5].map(|()| limit_after(&mut pipeline_limits, false, Duration::ZERO)), [16, 8, 4, 2, 1]);
+        assert_eq!(pipeline_limits.keys_max(true), KEYS_MAX, "one shard's commands still share a request");
+        let limits = [(); 130].map(|()| limit_after(&mut pipeline_limits, true, Duration::ZERO));
         assert_eq!((limits[10], limits[129]), (1, KEYS_MAX));
-        assert_eq!(limit_after(&mut pace, true, SLOW_COMMIT), KEYS_MAX / 2);
-        assert_eq!(limit_after(&mut pace, false, GROUP_RETRY_TIMEOUT), 1);
+        assert_eq!(limit_after(&mut pipeline_limits, true, SLOW_GROUP_THRESHOLD), KEYS_MAX / 2);
+        assert_eq!(limit_after(&mut pipeline_limits, false, GROUP_RETRY_TIMEOUT), 1);
     }
 }

@@ -99,7 +99,7 @@ fn sections(gateway: &Gateway, stats: &PortStats, scripts: &Scripts) -> [(&'stat
 async fn keyspace(gateway: &Gateway) -> Option<String> {
     let mut page = Reservation::default();
     gateway.budget.requests.resize(&mut page, all_keys::PAGE_BYTES).ok()?;
-    let inventory = within(&gateway.env, KEYSPACE_TIMEOUT, all_keys::keyspace_stats(gateway)).await?.ok()??;
-    let all_keys::KeyspaceStats { keys, with_ttl, mean_ttl_millis } = inventory;
+    let stats = within(&gateway.env, KEYSPACE_TIMEOUT, all_keys::keyspace_stats(gateway)).await?.ok()??;
+    let all_keys::KeyspaceStats { keys, with_ttl, mean_ttl_millis } = stats;
     (keys > 0).then(|| format!("db0:keys={keys},expires={with_ttl},avg_ttl={mean_ttl_millis}"))
 }

@@ -8,7 +8,7 @@ pub(super) fn split_args(line: &[u8]) -> Option<Vec<Bytes>> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
     while !rest.is_empty() {
-        let is_end = |letter: &u8| letter.is_ascii_whitespace() || matches!(letter, b'"' | b'\'');
+        let is_end = |byte: &u8| byte.is_ascii_whitespace() || matches!(byte, b'"' | b'\'');
         let (plain, after) = rest.split_at(rest.iter().position(is_end).unwrap_or(rest.len()));
         let mut word = plain.to_vec();
         rest = match after {
@@ -26,24 +26,24 @@ pub(super) fn split_args(line: &[u8]) -> Option<Vec<Bytes>> {
 
 /// Appends the unescaped bytes up to the closing `quote` to `word`, and returns the input after that quote.
 fn parse_quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
-    let digit = |letter: &u8| char::from(*letter).to_digit(16).unwrap_or_default() as u8;
+    let digit = |byte: &u8| char::from(*byte).to_digit(16).unwrap_or_default() as u8;
     loop {
-        let letter;
-        (letter, rest) = match (quote, rest) {
+        let byte;
+        (byte, rest) = match (quote, rest) {
             (_, []) => return None,
             (_, [end, rest @ ..]) if *end == quote => return Some(rest),
             (b'"', [b'\\', b'x', high, low, rest @ ..]) if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
                 (16 * digit(high) + digit(low), rest)
             }
-            (b'"', [b'\\', letter, rest @ ..]) => (unescape(*letter), rest),
-            (_, [b'\\', letter @ b'\'', rest @ ..] | [letter, rest @ ..]) => (*letter, rest),
+            (b'"', [b'\\', byte, rest @ ..]) => (unescape(*byte), rest),
+            (_, [b'\\', byte @ b'\'', rest @ ..] | [byte, rest @ ..]) => (*byte, rest),
         };
-        word.push(letter);
+        word.push(byte);
     }
 }
 
-fn unescape(letter: u8) -> u8 {
-    match letter {
+fn unescape(byte: u8) -> u8 {
+    match byte {
         b'n' => b'\n',
         b'r' => b'\r',
         b't' => b'\t',
@@ -61,8 +61,8 @@ mod tests {
     fn quotes_keep_a_word_together() {
         let found = split_args(br#" a "b c\n\x41\"" '' d'e \'\n' "#).unwrap();
         assert_eq!(found, ["a", "b c\nA\"", "", r"de '\n"]);
-        for wrong in [r#""a"#, r#""a"b"#, r"'a\'", "it's"] {
-            assert_eq!(split_args(wrong.as_bytes()), None, "{wrong}");
+        for invalid in [r#""a"#, r#""a"b"#, r"'a\'", "it's"] {
+            assert_eq!(split_args(invalid.as_bytes()), None, "{invalid}");
         }
     }
 }

@@ -14,9 +14,9 @@
 //!    `SingleKeyCommand::Set` for `k`, whose expiry is 30,000 milliseconds.
 //! 3. **Dispatch.** `execute_batch` collects consecutive commands of this kind in a `Pipeline`. The connection's
 //!    `Session` handles all others, such as `AUTH`, `MULTI` and `EVAL`.
-//! 4. **Execute.** The pipeline has only this command, so it calls `CommandBatch::run_per_key_command`, which checks the
-//!    user's permission and the size limits. `SingleKeyCommand::to_op` converts the command into one write with a TTL,
-//!    and `Gateway::execute` sends that write to the leader of the key's shard.
+//! 4. **Execute.** The pipeline has only this command, so it calls `CommandBatch::run_per_key_command`, which checks
+//!    the user's permission and the size limits. `SingleKeyCommand::to_op` converts the command into one write with a
+//!    TTL, and `Gateway::execute` sends that write to the leader of the key's shard.
 //! 5. **Reply.** `SingleKeyCommand::reply` converts the result into `Reply::OK`, and `Socket::flush` sends `+OK`. After
 //!    a failure, `error::reply` chooses the error code: `UNKNOWN` if the write may have happened, and `LOADING` or
 //!    `NOTDONE` if it did not happen and can be retried.

@@ -35,7 +35,7 @@ impl MultiQueue {
         if !self.is_aborted {
             let (args, bytes) = match &command {
                 Command::OnKeys(_, command) => (command.uses().count(), command.bytes()),
-                Command::Invalid(why) => (1, why.len()),
+                Command::Invalid(reason) => (1, reason.len()),
                 Command::Other(_, args) => (args.len().max(1), args.iter().map(Bytes::len).sum()),
             };
             self.args += args;
@@ -63,7 +63,7 @@ impl MultiQueue {
 /// The watched keys, with their state at the time of `WATCH` but without their values.
 #[derive(Default)]
 pub(super) struct WatchedKeys {
-    seen: ObservedKeys,
+    observed_keys: ObservedKeys,
     memory: usize,
     /// Whether a `WATCH` has failed. `EXEC` must then abort, since a pipelining client still assumes that its keys are
     /// watched.
@@ -75,11 +75,11 @@ impl WatchedKeys {
     pub async fn add(&mut self, keys: &[Bytes], batch: &CommandBatch) -> Result<(), Error> {
         let keys = || keys.iter().map(to_stored_key);
         keys().try_for_each(|key| batch.gateway.caller().require_key_access(&key, true))?;
-        let new = keys().filter(|key| !self.seen.contains_key(key)).map(|key| (key, false)).collect();
-        for (key, seen) in self.read_keys(new, batch).await.map_err(CommandError::into_failure)? {
-            let found = seen.found.map(|found| Found { value: Bytes::new(), ..found });
+        let new = keys().filter(|key| !self.observed_keys.contains_key(key)).map(|key| (key, false)).collect();
+        for (key, observed) in self.read_keys(new, batch).await.map_err(CommandError::into_failure)? {
+            let found = observed.found.map(|found| Found { value: Bytes::new(), ..found });
             self.memory += ARG_OVERHEAD_BYTES + key.len();
-            self.seen.insert(key, ObservedKey { found, ..seen });
+            self.observed_keys.insert(key, ObservedKey { found, ..observed });
         }
         Ok(())
     }
@@ -92,7 +92,7 @@ impl WatchedKeys {
     async fn read_keys(&self, keys: BTreeMap<Bytes, bool>, batch: &CommandBatch) -> Result<ObservedKeys, CommandError> {
         let bytes_max = batch.gateway.limits.key_bytes_max;
         keys.keys().try_for_each(|key| Program::check_key(key, bytes_max)).map_err(Error::invalid)?;
-        let count = self.seen.len() + keys.len();
+        let count = self.observed_keys.len() + keys.len();
         batch.check_key_count(count)?;
         if batch.lacks_reservation {
             return Err(Error::from(PoolExhausted).into());
@@ -109,7 +109,7 @@ impl WatchedKeys {
     }
 
     /// Returns the state of the watched keys, or `None` if a `WATCH` has failed.
-    pub fn into_seen(self) -> Option<ObservedKeys> {
-        (!self.has_failed).then_some(self.seen)
+    pub fn into_observed(self) -> Option<ObservedKeys> {
+        (!self.has_failed).then_some(self.observed_keys)
     }
 }

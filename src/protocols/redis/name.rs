@@ -131,7 +131,7 @@ impl CommandName {
         matches!(self, CommandName::Eval | CommandName::EvalSha | CommandName::EvalRo | CommandName::EvalShaRo)
     }
 
-    pub fn is_on_all_keys(self) -> bool {
+    pub fn covers_all_keys(self) -> bool {
         matches!(
             self,
             CommandName::DbSize | CommandName::Keys | CommandName::FlushDb | CommandName::FlushAll | CommandName::Scan

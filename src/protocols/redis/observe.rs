@@ -85,7 +85,7 @@ impl ClientList {
         };
         let all = lock(&self.0);
         let wanted = all.iter().filter(|(id, _)| ids.as_ref().is_none_or(|ids| ids.binary_search(id).is_ok()));
-        Reply::text(wanted.map(|(id, listed)| lock(listed).line(*id, now)).collect::<String>())
+        Reply::text(wanted.map(|(id, entry)| lock(entry).line(*id, now)).collect::<String>())
     }
 }
 

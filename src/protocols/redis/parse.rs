@@ -13,7 +13,7 @@ use super::{
     slot::Expiry,
 };
 
-const WORD_BYTES_MAX: usize = 64;
+const KEYWORD_BYTES_MAX: usize = 64;
 /// The maximum number of bytes of an invalid request that its error message quotes.
 const QUOTED_BYTES_MAX: usize = 128;
 
@@ -50,7 +50,7 @@ pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, String> {
     Ok(match (CommandArgs { name, args, now }).parse_key_command() {
         Ok(Some(command)) => Command::OnKeys(name, command),
         Ok(None) => Command::Other(name, args.to_vec()),
-        Err(why) => Command::Invalid(why),
+        Err(reason) => Command::Invalid(reason),
     })
 }
 
@@ -84,9 +84,9 @@ pub(super) fn unknown_command_error(request: &[Bytes]) -> String {
         }
     }
     // Append our explanation at the end, since clients recognise the error by the Redis wording.
-    let why = super::other_types::unsupported_type_hint(&request[0]).unwrap_or_default();
+    let reason = super::other_types::unsupported_type_hint(&request[0]).unwrap_or_default();
     format!(
-        "ERR unknown command '{}', with args beginning with: {args}{why}",
+        "ERR unknown command '{}', with args beginning with: {args}{reason}",
         printable_prefix(&request[0], QUOTED_BYTES_MAX)
     )
 }
@@ -99,7 +99,7 @@ pub(super) fn printable_prefix(arg: &[u8], bytes_max: usize) -> String {
 
 /// Converts a command name or an option to upper case. Long arguments are truncated, since no valid name is long.
 pub(super) fn to_keyword(arg: &Bytes) -> String {
-    String::from_utf8_lossy(&arg[..arg.len().min(WORD_BYTES_MAX)]).to_ascii_uppercase()
+    String::from_utf8_lossy(&arg[..arg.len().min(KEYWORD_BYTES_MAX)]).to_ascii_uppercase()
 }
 
 pub(super) fn integer_argument(text: &Bytes) -> Result<i64, String> {
@@ -180,12 +180,12 @@ impl CommandArgs<'_> {
         let millis = if unit.starts_with('P') { Some(length) } else { length.checked_mul(1000) }.ok_or_else(invalid)?;
         let is_absolute = unit.ends_with("AT");
         let end = if is_absolute { Some(millis) } else { millis.checked_add(self.now as i64) }.ok_or_else(invalid)?;
-        let may_be_over = matches!(
+        let may_be_in_past = matches!(
             self.name,
             CommandName::Expire | CommandName::Pexpire | CommandName::ExpireAt | CommandName::PexpireAt
         );
         match millis {
-            ..=0 if may_be_over => Ok(Expiry::Past),
+            ..=0 if may_be_in_past => Ok(Expiry::Past),
             ..=0 => Err(invalid()),
             _ if is_absolute || millis as u64 > Ttl::MILLIS_MAX => Ok(Expiry::At(end as u64)),
             _ => Ok(Expiry::Millis(millis as u64)),
@@ -241,7 +241,7 @@ impl CommandArgs<'_> {
     fn set(&self) -> Result<SingleKeyCommand, String> {
         let ([_, value], options) = self.split();
         let mut when = When::Always;
-        let mut timing = None;
+        let mut ttl_option = None;
         let mut reply = SetReply::Ok;
         let mut options = options.iter();
         let mut expected = None;
@@ -253,10 +253,10 @@ impl CommandArgs<'_> {
                     expected = Some(options.next().ok_or(SYNTAX_ERROR)?)
                 }
                 "GET" => reply = SetReply::OldValue,
-                word => parse_ttl_option(&mut timing, word, "KEEPTTL", &mut options)?,
+                word => parse_ttl_option(&mut ttl_option, word, "KEEPTTL", &mut options)?,
             }
         }
-        let expiry = match timing {
+        let expiry = match ttl_option {
             None => Expiry::Forever,
             Some((_, None)) => Expiry::Keep,
             Some((unit, Some(length))) => self.expiry(&unit, length)?,
@@ -270,12 +270,12 @@ impl CommandArgs<'_> {
     }
 
     fn get_and_expire(&self) -> Result<SingleKeyCommand, String> {
-        let mut timing = None;
+        let mut ttl_option = None;
         let mut options = self.args[1..].iter();
         while let Some(option) = options.next() {
-            parse_ttl_option(&mut timing, &to_keyword(option), "PERSIST", &mut options)?;
+            parse_ttl_option(&mut ttl_option, &to_keyword(option), "PERSIST", &mut options)?;
         }
-        Ok(match timing {
+        Ok(match ttl_option {
             None => SingleKeyCommand::Get,
             Some((_, None)) => SingleKeyCommand::GetAndExpire(Expiry::Forever),
             Some((unit, Some(length))) => {
@@ -288,9 +288,9 @@ impl CommandArgs<'_> {
         let ([_, length], options) = self.split();
         let mut given = [false; 4];
         for option in options {
-            let place = ["NX", "XX", "GT", "LT"].iter().position(|known| option.eq_ignore_ascii_case(known.as_bytes()));
-            given[place
-                .ok_or_else(|| format!("ERR Unsupported option {}", printable_prefix(option, WORD_BYTES_MAX)))?] = true;
+            let index = ["NX", "XX", "GT", "LT"].iter().position(|known| option.eq_ignore_ascii_case(known.as_bytes()));
+            given[index
+                .ok_or_else(|| format!("ERR Unsupported option {}", printable_prefix(option, KEYWORD_BYTES_MAX)))?] = true;
         }
         let condition = match given {
             [false, false, false, false] => ExpireCondition::Always,
@@ -311,18 +311,18 @@ impl CommandArgs<'_> {
 /// from `rest`, or the keyword `flag` (`KEEPTTL` or `PERSIST`). A command may repeat the same TTL option, but not
 /// combine different ones.
 fn parse_ttl_option<'a>(
-    timing: &mut Option<(String, Option<&'a Bytes>)>,
+    ttl_option: &mut Option<(String, Option<&'a Bytes>)>,
     word: &str,
-    plain: &str,
+    flag: &str,
     rest: &mut impl Iterator<Item = &'a Bytes>,
 ) -> Result<(), String> {
     let length = match word {
-        _ if timing.as_ref().is_some_and(|(earlier, _)| earlier != word) => return Err(SYNTAX_ERROR.into()),
+        _ if ttl_option.as_ref().is_some_and(|(earlier, _)| earlier != word) => return Err(SYNTAX_ERROR.into()),
         "EX" | "PX" | "EXAT" | "PXAT" => Some(rest.next().ok_or(SYNTAX_ERROR)?),
-        _ if word == plain => None,
+        _ if word == flag => None,
         _ => return Err(SYNTAX_ERROR.into()),
     };
-    *timing = Some((word.to_owned(), length));
+    *ttl_option = Some((word.to_owned(), length));
     Ok(())
 }
 
@@ -358,7 +358,7 @@ mod tests {
         assert_eq!(expiry("SET k v PXAT 1000007"), Expiry::At(1_000_007));
         assert_eq!(expiry("SET k v EXAT 7"), Expiry::At(7000));
         assert_eq!(expiry("SET k v KEEPTTL GET XX"), Expiry::Keep);
-        for (wrong, part) in [
+        for (invalid, part) in [
             ("SET k", "wrong number of arguments for 'set'"),
             ("SET k v NX XX", "syntax"),
             ("SET k v NX IFEQ a", "syntax"),
@@ -377,8 +377,8 @@ mod tests {
             ("EXPIRE k 1 NX GT", "not compatible"),
             ("SETRANGE k -1 v", "out of range"),
         ] {
-            let (Err(error) | Ok(Command::Invalid(error))) = parsed(wrong) else { panic!("{wrong} is valid") };
-            assert!(error.contains(part) && error.starts_with("ERR "), "{wrong}: {error}");
+            let (Err(error) | Ok(Command::Invalid(error))) = parsed(invalid) else { panic!("{invalid} is valid") };
+            assert!(error.contains(part) && error.starts_with("ERR "), "{invalid}: {error}");
         }
     }
 

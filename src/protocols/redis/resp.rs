@@ -46,8 +46,8 @@ fn is_http(line: &[u8]) -> bool {
     matches!(words[..], [_, [b'/', ..], b"HTTP/1.0" | b"HTTP/1.1"])
 }
 
-fn protocol_error(why: impl Into<String>) -> ProtocolError {
-    ProtocolError(why.into())
+fn protocol_error(reason: impl Into<String>) -> ProtocolError {
+    ProtocolError(reason.into())
 }
 
 /// A request that has been received completely.
@@ -70,9 +70,9 @@ pub(super) enum SkipReason {
 
 impl Request {
     /// Discards the arguments, keeping only the command name.
-    pub fn skip(self, why: SkipReason) -> Request {
+    pub fn skip(self, reason: SkipReason) -> Request {
         let Request::Args(args) = &self else { return self };
-        Request::Skipped(args.first().map_or(CommandName::Unknown, |word| CommandName::from_bytes(word)), why)
+        Request::Skipped(args.first().map_or(CommandName::Unknown, |word| CommandName::from_bytes(word)), reason)
     }
 
     /// Returns the estimated memory in bytes that the request occupies until it has a reply.
@@ -114,11 +114,11 @@ impl RequestParser {
     }
 
     /// Discards the partly received request and its remaining arguments, keeping only the command name.
-    pub fn skip(&mut self, why: SkipReason) {
+    pub fn skip(&mut self, reason: SkipReason) {
         if self.has_partial_request() && self.skipped.is_none() {
             self.name = self.args.first().map(|word| CommandName::from_bytes(word));
             self.partial_arg = self.partial_arg[..self.partial_arg.len().min(NAME_BYTES_MAX)].to_vec();
-            (self.args, self.memory, self.skipped) = (Vec::new(), 0, Some(why));
+            (self.args, self.memory, self.skipped) = (Vec::new(), 0, Some(reason));
         }
     }
 
@@ -158,7 +158,7 @@ impl RequestParser {
         }
         self.memory = 0;
         Ok(Some(match self.skipped.take() {
-            Some(why) => Request::Skipped(self.name.take().unwrap_or(CommandName::Unknown), why),
+            Some(reason) => Request::Skipped(self.name.take().unwrap_or(CommandName::Unknown), reason),
             None => Request::Args(std::mem::take(&mut self.args)),
         }))
     }
@@ -184,14 +184,14 @@ impl RequestParser {
                 length + 2
             }
         };
-        let there = left.min(input.len());
+        let available = left.min(input.len());
         let mut wanted = left.saturating_sub(2);
         if self.skipped.is_some() {
             wanted = if self.name.is_some() { 0 } else { wanted.min(NAME_BYTES_MAX - self.partial_arg.len()) };
         }
-        self.append_to_arg(&input[..there.min(wanted)], wanted);
-        input.advance(there);
-        self.arg_bytes_left = Some(left - there).filter(|left| *left > 0);
+        self.append_to_arg(&input[..available.min(wanted)], wanted);
+        input.advance(available);
+        self.arg_bytes_left = Some(left - available).filter(|left| *left > 0);
         if self.arg_bytes_left.is_none() {
             let arg = std::mem::take(&mut self.partial_arg);
             if self.skipped.is_some() {
@@ -274,15 +274,15 @@ impl Reply {
 
     /// Encodes the reply in RESP2 or RESP3, according to `version`.
     pub fn write(self, version: u8, out: &mut ReplyBuffer) {
-        let is_new = version == 3;
+        let is_resp3 = version == 3;
         match self {
             Reply::Status(Cow::Borrowed(word)) => out.push_line(b'+', word),
             // Replace line breaks, which the client would parse as the start of another reply.
             Reply::Status(text) => out.push_line(b'+', &text.replace(['\r', '\n'], " ")),
-            Reply::Error(why) => out.push_line(b'-', &why.replace(['\r', '\n'], " ")),
+            Reply::Error(reason) => out.push_line(b'-', &reason.replace(['\r', '\n'], " ")),
             Reply::Number(number) => out.push_line(b':', &number.to_string()),
             Reply::Text(text) => out.push_bulk_string(text),
-            Reply::Nil | Reply::NilList if is_new => out.push_line(b'_', ""),
+            Reply::Nil | Reply::NilList if is_resp3 => out.push_line(b'_', ""),
             Reply::Nil => out.push_line(b'$', "-1"),
             Reply::NilList => out.push_line(b'*', "-1"),
             Reply::List(items) => {
@@ -290,7 +290,7 @@ impl Reply {
                 items.into_iter().for_each(|item| item.write(version, out));
             }
             Reply::Map(pairs) => {
-                let (kind, length) = if is_new { (b'%', pairs.len()) } else { (b'*', 2 * pairs.len()) };
+                let (kind, length) = if is_resp3 { (b'%', pairs.len()) } else { (b'*', 2 * pairs.len()) };
                 out.push_line(kind, &length.to_string());
                 pairs.into_iter().flat_map(|(name, value)| [name, value]).for_each(|item| item.write(version, out));
             }
@@ -318,11 +318,11 @@ mod tests {
         let whole =
             format!("\r\n*2\r\n$3\r\nGET\r\n$5\r\na\r\nb\0\r\nPING  x\r\n{long}*0\r\n*1\r\n$0\r\n\r\n").into_bytes();
         let words = |words: &[&'static [u8]]| Request::Args(words.iter().copied().map(Bytes::from_static).collect());
-        for cut in 0..whole.len() {
+        for split in 0..whole.len() {
             let mut reader = RequestParser::default();
             let mut input = BytesMut::new();
             let mut found = Vec::new();
-            for part in [&whole[..cut], &whole[cut..]] {
+            for part in [&whole[..split], &whole[split..]] {
                 input.extend_from_slice(part);
                 while let Some(request) = read(&mut reader, &mut input).unwrap() {
                     found.push(request);
@@ -336,14 +336,14 @@ mod tests {
                     Request::Skipped(CommandName::Unknown, SkipReason::TooLong),
                     words(&[b""])
                 ],
-                "{cut}"
+                "{split}"
             );
         }
     }
 
     #[test]
     fn malformed_input_is_rejected_before_allocating() {
-        for (wrong, part) in [
+        for (invalid, part) in [
             ("*2147483648\r\n", "multibulk length"),
             ("*x\r\n", "multibulk length"),
             ("*1\r\n:1\r\n", "expected '$', got ':'"),
@@ -351,7 +351,7 @@ mod tests {
             ("*1\r\n$536870913\r\n", "bulk length"),
             (&"x".repeat(LINE_BYTES_MAX), "too big inline"),
         ] {
-            let error = read(&mut RequestParser::default(), &mut BytesMut::from(wrong.as_bytes())).unwrap_err();
+            let error = read(&mut RequestParser::default(), &mut BytesMut::from(invalid.as_bytes())).unwrap_err();
             assert!(error.to_string().contains(part), "{error}");
         }
     }
@@ -359,26 +359,26 @@ mod tests {
     #[test]
     fn partial_request_is_accounted_and_can_be_skipped_anywhere() {
         let whole = b"*3\r\n$3\r\nset\r\n$4\r\nabcd\r\n$1\r\ne\r\n";
-        for cut in 4..whole.len() {
+        for split in 4..whole.len() {
             let mut reader = RequestParser::default();
-            let mut input = BytesMut::from(&whole[..cut]);
+            let mut input = BytesMut::from(&whole[..split]);
             assert_eq!(read(&mut reader, &mut input), Ok(None));
-            assert!(cut != 19 || reader.memory() == ARG_OVERHEAD_BYTES + 5);
+            assert!(split != 19 || reader.memory() == ARG_OVERHEAD_BYTES + 5);
             reader.skip(SkipReason::NoMemory);
-            input.extend_from_slice(&[&whole[cut..], b"del b c d\r\nPING\r\n"].concat());
+            input.extend_from_slice(&[&whole[split..], b"del b c d\r\nPING\r\n"].concat());
             for expected in [
                 Request::Skipped(CommandName::Set, SkipReason::NoMemory),
                 Request::Skipped(CommandName::Del, SkipReason::TooLong),
                 Request::Args(vec!["PING".into()]),
             ] {
-                assert_eq!((read(&mut reader, &mut input), reader.memory()), (Ok(Some(expected)), 0), "{cut}");
+                assert_eq!((read(&mut reader, &mut input), reader.memory()), (Ok(Some(expected)), 0), "{split}");
             }
         }
     }
 
     proptest! {
             #[test]
-            fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), text in "[*$0-9\r\n a-]{0,60}") {
+            fn parser_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..200), text in "[*$0-9\r\n a-]{0,60}") {
                 for bytes in [&bytes[..], text.as_bytes()] {
                     let mut reader = RequestParser::default();
     let mut input = BytesMut::from(bytes);

@@ -40,10 +40,10 @@ pub(super) struct SentinelAddresses {
 impl SentinelAddresses {
     /// Determines the addresses to report to Sentinel clients. If the port is `bound` to all interfaces, the host is
     /// taken from `peer_address`, the address at which other nodes reach this one.
-    pub fn new(bound: &str, for_nodes: &str, advertised: Option<&str>) -> SentinelAddresses {
+    pub fn new(bound: &str, peer_address: &str, advertised: Option<&str>) -> SentinelAddresses {
         let mut direct = Address::parse(bound);
         if direct.host.is_empty() || direct.host.parse::<IpAddr>().is_ok_and(|host| host.is_unspecified()) {
-            direct.host = Address::parse(for_nodes).host;
+            direct.host = Address::parse(peer_address).host;
         }
         SentinelAddresses { direct, advertised: advertised.map(Address::parse) }
     }

@@ -63,7 +63,7 @@ pub(super) struct Session {
     database: DatabaseSelection,
     cursors: RecentCursors,
     /// Whether the previous command was a script that failed with `UNKNOWN`.
-    is_script_in_doubt: bool,
+    is_script_outcome_unknown: bool,
     /// Whether the current command has failed with `WRONGPASS`, and still has to be counted as a failed login.
     is_login_rejected: bool,
     should_close: bool,
@@ -93,7 +93,7 @@ impl Session {
             watch: WatchedKeys::default(),
             database: DatabaseSelection::default(),
             cursors: RecentCursors::default(),
-            is_script_in_doubt: false,
+            is_script_outcome_unknown: false,
             is_login_rejected: false,
             should_close: false,
         }
@@ -116,13 +116,13 @@ impl Session {
 
     /// Updates this connection's entry in `CLIENT LIST`, and adds `commands` to its command count.
     pub fn update_client_entry(&self, gateway: &Gateway, commands: u64) {
-        let mut listed = lock(&self.client_entry);
-        (listed.last_active_at, listed.last_command, listed.protocol) =
+        let mut entry = lock(&self.client_entry);
+        (entry.last_active_at, entry.last_command, entry.protocol) =
             (gateway.env.now(), self.last_command, self.protocol);
-        listed.command_count += commands;
-        listed.name.clone_from(&self.name);
-        if listed.user != gateway.user() {
-            listed.user = gateway.user().into();
+        entry.command_count += commands;
+        entry.name.clone_from(&self.name);
+        if entry.user != gateway.user() {
+            entry.user = gateway.user().into();
         }
     }
 
@@ -141,8 +141,8 @@ impl Session {
     }
 
     /// Returns whether the previous command was a script that failed with `UNKNOWN`.
-    pub fn is_script_in_doubt(&self) -> bool {
-        self.is_script_in_doubt
+    pub fn is_script_outcome_unknown(&self) -> bool {
+        self.is_script_outcome_unknown
     }
 
     /// Returns whether the connection must be closed after the current reply.
@@ -195,10 +195,10 @@ impl Session {
     /// django-redis increments again with `EXISTS`, `GET` and `SET`, which can count twice and lose concurrent updates.
     /// Closing the connection would also prevent that, but would make redis-py resend the script.
     pub fn reject_script_fallback(&mut self, command: Command) -> Result<Command, Reply> {
-        if std::mem::take(&mut self.is_script_in_doubt) && matches!(command, Command::OnKeys(CommandName::Exists, _)) {
+        if std::mem::take(&mut self.is_script_outcome_unknown) && matches!(command, Command::OnKeys(CommandName::Exists, _)) {
             // Avoid `LOADING`, which redis-py may retry automatically.
-            let why = "the outcome of the script before it is unknown";
-            return Err(Reply::Error(format!("NOTDONE the command did not happen, and may be tried again: {why}")));
+            let reason = "the outcome of the script before it is unknown";
+            return Err(Reply::Error(format!("NOTDONE the command did not happen, and may be tried again: {reason}")));
         }
         Ok(command)
     }
@@ -218,9 +218,9 @@ impl Session {
         if let Command::Other(CommandName::Select, args) = &command {
             self.database.record_select_request(&args[0], &batch.gateway);
         }
-        let is_urgent =
+        let is_never_queued =
             matches!(command, Command::Other(Exec | Discard | Multi | CommandName::Watch | Reset | Quit, _));
-        if self.is_queueing() && !is_urgent {
+        if self.is_queueing() && !is_never_queued {
             return self.enqueue(command, batch).into();
         }
         let may_write = match &command {
@@ -231,28 +231,28 @@ impl Session {
             Command::Invalid(_) => false,
         };
         let (name, result) = match command {
-            Command::Invalid(why) => return Reply::Error(why).into(),
+            Command::Invalid(reason) => return Reply::Error(reason).into(),
             Command::OnKeys(name, command) => {
                 (name, batch.retry_until_memory(|| batch.transact_one(TxnCommand::OnKeys(command.clone()))).await)
             }
             Command::Other(name, args) => (name, self.run_non_key_command(name, &args, batch).await),
         };
-        self.is_script_in_doubt = name.runs_script() && result.as_ref().is_err_and(Error::is_unknown);
+        self.is_script_outcome_unknown = name.runs_script() && result.as_ref().is_err_and(Error::is_unknown);
         if let Err(failure) = &result {
             self.record_failure(name, failure);
             if may_write {
                 batch.record_failed_write(failure);
             }
         }
-        let held = result.unwrap_or_else(|failure| batch.error_reply(&failure).into());
-        name.probe(held.reply.is_error());
+        let reply = result.unwrap_or_else(|failure| batch.error_reply(&failure).into());
+        name.probe(reply.reply.is_error());
         if matches!(name, CommandName::Auth | CommandName::Hello | CommandName::Reset) {
             batch.gateway = self.gateway();
             if std::mem::take(&mut self.is_login_rejected) {
                 self.gateway.on_failed_login().await;
             }
         }
-        held
+        reply
     }
 
     async fn run_non_key_command(
@@ -272,17 +272,17 @@ impl Session {
         match name {
             CommandName::Exec if self.is_queueing() => self.exec(batch).await,
             CommandName::Watch if !self.is_queueing() => self.watch.add(args, batch).await.map(|()| Reply::OK.into()),
-            _ if name.is_on_all_keys() => self.run_keyspace_command(name, args, batch).await,
-            _ => match self.prepare_job(name, args, batch).await? {
+            _ if name.covers_all_keys() => self.run_keyspace_command(name, args, batch).await,
+            _ => match self.prepare_txn_command(name, args, batch).await? {
                 TxnCommand::Replied(reply) => Ok(reply.into()),
-                job => batch.retry_until_memory(|| batch.transact_one(job.clone())).await,
+                txn_command => batch.retry_until_memory(|| batch.transact_one(txn_command.clone())).await,
             },
         }
     }
 
     /// Converts a command without key arguments into a [`TxnCommand`]. A script is looked up for later execution, and
     /// any other command is executed immediately.
-    async fn prepare_job(
+    async fn prepare_txn_command(
         &mut self,
         name: CommandName,
         args: &[Bytes],
@@ -296,7 +296,7 @@ impl Session {
             _ if name.runs_script() => {
                 match scripts.call(name, args, batch).await.map_err(CommandError::into_failure)? {
                     Ok(call) => return Ok(TxnCommand::Script(call)),
-                    Err(why) => Reply::Error(why),
+                    Err(reason) => Reply::Error(reason),
                 }
             }
             CommandName::Script => scripts.command(args, batch).await.map_err(CommandError::into_failure)?,
@@ -325,7 +325,7 @@ impl Session {
             // Reject commands on all keys, and `AUTH` and `HELLO`, inside `MULTI`. A transaction cannot lock the whole
             // keyspace, and must run with the permissions of a single user.
             Command::Other(name, _)
-                if name.is_on_all_keys() || matches!(name, CommandName::Auth | CommandName::Hello) =>
+                if name.covers_all_keys() || matches!(name, CommandName::Auth | CommandName::Hello) =>
             {
                 Reply::Error(format!("ERR {name} does not work after MULTI"))
             }
@@ -344,7 +344,7 @@ impl Session {
     }
 
     async fn exec(&mut self, batch: &CommandBatch) -> Result<ReservedReply, Error> {
-        let watched = std::mem::take(&mut self.watch).into_seen();
+        let watched = std::mem::take(&mut self.watch).into_observed();
         let Some(commands) = self.queue.take().and_then(MultiQueue::into_commands) else {
             return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
         };
@@ -365,8 +365,8 @@ impl Session {
         let reply_bytes_max = self.gateway.limits.body_bytes_max;
         let result = async {
             let mut memory = Reservation::default();
-            let jobs = self.prepare_jobs(commands, &mut memory, batch).await?;
-            let transaction = Transaction { jobs, watched, reply_bytes_max };
+            let txn_commands = self.prepare_txn_commands(commands, &mut memory, batch).await?;
+            let transaction = Transaction { txn_commands, watched, reply_bytes_max };
             batch.retry_until_memory(|| batch.transact(&transaction)).await
         };
         let result = result.await;
@@ -379,33 +379,33 @@ impl Session {
 
     /// Converts the commands queued by `MULTI` into [`TxnCommand`]s. Commands without keys are executed here, ahead of
     /// the others, so that no reply has to be built after the commit. Their replies are charged to `memory`.
-    async fn prepare_jobs(
+    async fn prepare_txn_commands(
         &mut self,
         commands: Vec<Command>,
         memory: &mut Reservation,
         batch: &CommandBatch,
     ) -> Result<Vec<TxnCommand>, Error> {
-        let mut jobs = Vec::with_capacity(commands.len());
+        let mut txn_commands = Vec::with_capacity(commands.len());
         let mut bytes = 0;
         for command in commands {
-            let job = match command {
+            let txn_command = match command {
                 Command::OnKeys(_, command) => TxnCommand::OnKeys(command),
-                Command::Invalid(why) => TxnCommand::Replied(Reply::Error(why)),
+                Command::Invalid(reason) => TxnCommand::Replied(Reply::Error(reason)),
                 Command::Other(name, args) => batch
-                    .with_deadline(true, self.prepare_job(name, &args, batch))
+                    .with_deadline(true, self.prepare_txn_command(name, &args, batch))
                     .await
                     .map_err(CommandError::into_failure)?,
             };
-            if let TxnCommand::Replied(reply) = &job {
+            if let TxnCommand::Replied(reply) = &txn_command {
                 bytes += reply.bytes();
                 if bytes > self.gateway.limits.body_bytes_max {
                     return Err(replies_too_long(self.gateway.limits.body_bytes_max));
                 }
                 batch.reserve(&batch.gateway.budget.requests, memory, bytes.saturating_sub(UNCHARGED_BYTES)).await?;
             }
-            jobs.push(job);
+            txn_commands.push(txn_command);
         }
-        Ok(jobs)
+        Ok(txn_commands)
     }
 
     async fn run_keyspace_command(
@@ -502,14 +502,14 @@ impl Session {
             Caller::Anonymous if user.is_some_and(|user| user == "default") => {}
             Caller::Anonymous => return Err(self.reject_login("there is no user but default")),
             Caller::NotReady(_) => return Err(Reply::Error("LOADING this node is starting".into())),
-            Caller::Unauthenticated(why) => return Err(self.reject_login(why)),
+            Caller::Unauthenticated(reason) => return Err(self.reject_login(reason)),
         }
         Ok(Reply::OK)
     }
 
-    fn reject_login(&mut self, why: &str) -> Reply {
+    fn reject_login(&mut self, reason: &str) -> Reply {
         self.is_login_rejected = true;
-        Reply::Error(format!("WRONGPASS {why}"))
+        Reply::Error(format!("WRONGPASS {reason}"))
     }
 
     /// Handles `HELLO [version [AUTH user password] [SETNAME name]]`.
@@ -524,17 +524,17 @@ impl Session {
             Some(_) => return Reply::Error("NOPROTO unsupported protocol version".into()),
         }
         while let Some(option) = args.next() {
-            let wrong = || Reply::Error(format!("ERR Syntax error in HELLO option '{}'", printable_prefix(option, 64)));
+            let syntax_error = || Reply::Error(format!("ERR Syntax error in HELLO option '{}'", printable_prefix(option, 64)));
             match (&option.to_ascii_uppercase()[..], args.next()) {
                 (b"SETNAME", Some(text)) if text.len() > NAME_BYTES_MAX => return name_too_long(text),
                 (b"SETNAME", Some(text)) => name = Some(text.clone()),
                 (b"AUTH", Some(user)) => {
-                    let Some(secret) = args.next() else { return wrong() };
+                    let Some(secret) = args.next() else { return syntax_error() };
                     if let Err(error) = self.login(Some(user), secret) {
                         return error;
                     }
                 }
-                _ => return wrong(),
+                _ => return syntax_error(),
             }
         }
         self.protocol = protocol;
@@ -563,7 +563,7 @@ impl Session {
         cursor: &Bytes,
         options: &[Bytes],
     ) -> Result<ReservedReply, CommandError> {
-        let invalid = |why: &str| Error::invalid(why);
+        let invalid = |reason: &str| Error::invalid(reason);
         let cursors = &self.shared.cursors;
         let cursor =
             parse_integer(cursor).and_then(|cursor| u64::try_from(cursor).ok()).ok_or(invalid("invalid cursor"))?;

@@ -86,8 +86,8 @@ pub(super) enum SingleKeyCommand {
     InvalidGetEx(String),
 }
 
-fn error(why: &str) -> Reply {
-    Reply::Error(format!("ERR {why}"))
+fn error(reason: &str) -> Reply {
+    Reply::Error(format!("ERR {reason}"))
 }
 
 impl ExpireCondition {
@@ -179,8 +179,8 @@ impl SingleKeyCommand {
     }
 
     /// Converts the store's response to [`Self::to_op`] into the Redis reply.
-    pub fn reply(&self, answer: OpResult) -> Reply {
-        match (self, answer) {
+    pub fn reply(&self, result: OpResult) -> Reply {
+        match (self, result) {
             (SingleKeyCommand::Get, OpResult::Found(found, _)) => Reply::text_or_nil(found.map(|found| found.value)),
             (SingleKeyCommand::Set { reply: SetReply::Ok, .. }, OpResult::Written(written)) => {
                 if written.condition_result.is_done { Reply::OK } else { Reply::Nil }
@@ -227,57 +227,57 @@ impl SingleKeyCommand {
     }
 
     /// Applies the command to the working copy of its key, and returns the reply.
-    pub fn apply(&self, slot: &mut WorkingKey, clock: CommandClock, value_bytes_max: usize) -> Reply {
-        let is_there = slot.exists();
+    pub fn apply(&self, working_key: &mut WorkingKey, clock: CommandClock, value_bytes_max: usize) -> Reply {
+        let exists = working_key.exists();
         match self {
-            SingleKeyCommand::Get => Reply::text_or_nil(slot.value().cloned()),
+            SingleKeyCommand::Get => Reply::text_or_nil(working_key.value().cloned()),
             SingleKeyCommand::GetRange(from, to) => {
-                Reply::Text(range(slot.value().map_or(&[], |value| value), *from, *to))
+                Reply::Text(range(working_key.value().map_or(&[], |value| value), *from, *to))
             }
-            SingleKeyCommand::Length => Reply::Number(slot.length() as i64),
-            SingleKeyCommand::Exists => Reply::Number(is_there.into()),
-            SingleKeyCommand::Type => Reply::status(if is_there { "string" } else { "none" }),
-            SingleKeyCommand::TimeLeft(unit) => unit.reply(is_there, millis_left(slot.ttl(), clock)),
-            SingleKeyCommand::ExpireTime(unit) => unit.reply(is_there, expires_at_ms(slot.ttl(), clock)),
+            SingleKeyCommand::Length => Reply::Number(working_key.length() as i64),
+            SingleKeyCommand::Exists => Reply::Number(exists.into()),
+            SingleKeyCommand::Type => Reply::status(if exists { "string" } else { "none" }),
+            SingleKeyCommand::TimeLeft(unit) => unit.reply(exists, millis_left(working_key.ttl(), clock)),
+            SingleKeyCommand::ExpireTime(unit) => unit.reply(exists, expires_at_ms(working_key.ttl(), clock)),
             SingleKeyCommand::Set { value, when, expiry, reply } => {
-                set(slot, when.holds(is_there.then_some(0)), value, expiry.ttl(clock), *reply)
+                set(working_key, when.holds(exists.then_some(0)), value, expiry.ttl(clock), *reply)
             }
             SingleKeyCommand::SetIf { expected, value, expiry, reply } => {
-                let holds = slot.value() == Some(expected);
-                set(slot, holds, value, expiry.ttl(clock), *reply)
+                let holds = working_key.value() == Some(expected);
+                set(working_key, holds, value, expiry.ttl(clock), *reply)
             }
-            SingleKeyCommand::RemoveIf(expected) if slot.value() != Some(expected) => Reply::Number(0),
-            SingleKeyCommand::SetRange(_, part) if part.is_empty() => Reply::Number(slot.length() as i64),
-            SingleKeyCommand::SetRange(at, part) => write_at(slot, *at, part, value_bytes_max),
-            SingleKeyCommand::Append(tail) => write_at(slot, slot.length(), tail, value_bytes_max),
-            SingleKeyCommand::Add(by) => add(slot, *by, value_bytes_max),
-            SingleKeyCommand::AddFloat(by) => match decimal::add(slot.value().map_or(b"0", |value| value), by) {
+            SingleKeyCommand::RemoveIf(expected) if working_key.value() != Some(expected) => Reply::Number(0),
+            SingleKeyCommand::SetRange(_, part) if part.is_empty() => Reply::Number(working_key.length() as i64),
+            SingleKeyCommand::SetRange(at, part) => write_at(working_key, *at, part, value_bytes_max),
+            SingleKeyCommand::Append(tail) => write_at(working_key, working_key.length(), tail, value_bytes_max),
+            SingleKeyCommand::Add(by) => add(working_key, *by, value_bytes_max),
+            SingleKeyCommand::AddFloat(by) => match decimal::add(working_key.value().map_or(b"0", |value| value), by) {
                 Ok(sum) => {
-                    slot.put(sum.clone().into(), Some(Ttl::Keep));
+                    working_key.put(sum.clone().into(), Some(Ttl::Keep));
                     Reply::text(sum)
                 }
-                Err(why) => error(why),
+                Err(reason) => error(reason),
             },
             SingleKeyCommand::Expire(expiry, condition) => {
-                let is_done = is_there && condition.holds(slot.ttl(), expiry.ttl(clock), clock);
+                let is_done = exists && condition.holds(working_key.ttl(), expiry.ttl(clock), clock);
                 if is_done {
-                    slot.expire(expiry.ttl(clock));
+                    working_key.expire(expiry.ttl(clock));
                 }
                 Reply::Number(is_done.into())
             }
-            SingleKeyCommand::Persist => Reply::Number(persist(slot).into()),
-            SingleKeyCommand::Remove | SingleKeyCommand::RemoveIf(_) => Reply::Number(slot.remove().is_some().into()),
-            SingleKeyCommand::GetAndRemove => Reply::text_or_nil(slot.remove()),
+            SingleKeyCommand::Persist => Reply::Number(persist(working_key).into()),
+            SingleKeyCommand::Remove | SingleKeyCommand::RemoveIf(_) => Reply::Number(working_key.remove().is_some().into()),
+            SingleKeyCommand::GetAndRemove => Reply::text_or_nil(working_key.remove()),
             SingleKeyCommand::GetAndExpire(expiry) => {
-                let old = slot.value().cloned();
+                let old = working_key.value().cloned();
                 if *expiry == Expiry::Forever {
-                    persist(slot);
-                } else if is_there {
-                    slot.expire(expiry.ttl(clock));
+                    persist(working_key);
+                } else if exists {
+                    working_key.expire(expiry.ttl(clock));
                 }
                 Reply::text_or_nil(old)
             }
-            SingleKeyCommand::InvalidGetEx(why) if is_there => Reply::Error(why.clone()),
+            SingleKeyCommand::InvalidGetEx(reason) if exists => Reply::Error(reason.clone()),
             SingleKeyCommand::InvalidGetEx(_) => Reply::Nil,
         }
     }
@@ -285,9 +285,9 @@ impl SingleKeyCommand {
 
 impl TimeUnit {
     /// Formats a time in this unit as `TTL` does: -2 for a missing key, and -1 for a key without a TTL.
-    fn reply(self, is_there: bool, millis: Option<u64>) -> Reply {
+    fn reply(self, exists: bool, millis: Option<u64>) -> Reply {
         Reply::Number(match (millis, self) {
-            (None, _) if is_there => -1,
+            (None, _) if exists => -1,
             (None, _) => -2,
             (Some(millis), TimeUnit::Millis) => millis as i64,
             (Some(millis), TimeUnit::Seconds) => ((millis + 500) / 1000) as i64,
@@ -296,10 +296,10 @@ impl TimeUnit {
 }
 
 /// Applies a `SET` if its condition `holds`, and returns the reply.
-fn set(slot: &mut WorkingKey, holds: bool, value: &Bytes, ttl: Option<Ttl>, reply: SetReply) -> Reply {
-    let old = slot.value().cloned();
+fn set(working_key: &mut WorkingKey, holds: bool, value: &Bytes, ttl: Option<Ttl>, reply: SetReply) -> Reply {
+    let old = working_key.value().cloned();
     if holds {
-        slot.put(value.clone(), ttl);
+        working_key.put(value.clone(), ttl);
     }
     match reply {
         SetReply::Ok if holds => Reply::OK,
@@ -310,43 +310,43 @@ fn set(slot: &mut WorkingKey, holds: bool, value: &Bytes, ttl: Option<Ttl>, repl
 }
 
 /// Removes the key's TTL, and returns whether it had one.
-fn persist(slot: &mut WorkingKey) -> bool {
-    let had_ttl = slot.ttl() != Ttl::Forever;
+fn persist(working_key: &mut WorkingKey) -> bool {
+    let had_ttl = working_key.ttl() != Ttl::Forever;
     if had_ttl {
-        slot.expire(Some(Ttl::Forever));
+        working_key.expire(Some(Ttl::Forever));
     }
     had_ttl
 }
 
-fn add(slot: &mut WorkingKey, by: i64, value_bytes_max: usize) -> Reply {
+fn add(working_key: &mut WorkingKey, by: i64, value_bytes_max: usize) -> Reply {
     // Parse only a prefix, which is enough to show that a long value is not an integer.
-    let digits = slot.value().map(|value| value.slice(..value.len().min(INTEGER_BYTES_MAX + 1)));
+    let digits = working_key.value().map(|value| value.slice(..value.len().min(INTEGER_BYTES_MAX + 1)));
     match Edit::Add(by).apply(digits.as_ref(), value_bytes_max as u64) {
         Ok((value, sum)) => {
-            slot.put(value.unwrap_or_default(), Some(Ttl::Keep));
+            working_key.put(value.unwrap_or_default(), Some(Ttl::Keep));
             Reply::Number(sum)
         }
-        Err(why) => error(&why),
+        Err(reason) => error(&reason),
     }
 }
 
-fn write_at(slot: &mut WorkingKey, at: usize, part: &[u8], value_bytes_max: usize) -> Reply {
-    let length = slot.length().max(at.saturating_add(part.len()));
+fn write_at(working_key: &mut WorkingKey, at: usize, part: &[u8], value_bytes_max: usize) -> Reply {
+    let length = working_key.length().max(at.saturating_add(part.len()));
     if length > value_bytes_max {
         // Include the Redis wording, which clients recognise.
-        let why = "string exceeds maximum allowed size";
-        return error(&format!("value: {length} bytes; 0 to {value_bytes_max} are valid ({why})"));
+        let reason = "string exceeds maximum allowed size";
+        return error(&format!("value: {length} bytes; 0 to {value_bytes_max} are valid ({reason})"));
     }
-    slot.write_at(at, part);
+    working_key.write_at(at, part);
     Reply::Number(length as i64)
 }
 
 /// Returns the bytes from offset `from` to offset `to`, inclusive. Negative offsets count from the end.
 fn range(value: &[u8], from: i64, to: i64) -> Bytes {
     let length = value.len() as i64;
-    let place = |at: i64| if at < 0 { (length + at).max(0) } else { at };
-    let first = place(from);
-    let last = place(to).min(length - 1);
+    let resolve_offset = |at: i64| if at < 0 { (length + at).max(0) } else { at };
+    let first = resolve_offset(from);
+    let last = resolve_offset(to).min(length - 1);
     if first > last || to < from && from < 0 {
         return Bytes::new();
     }
@@ -364,7 +364,7 @@ mod tests {
 
     const CLOCK: CommandClock = CommandClock { unix_millis: 400 };
 
-    fn slot(value: &'static str, millis_left: Option<u64>, expires_at_ms: Option<u64>) -> WorkingKey {
+    fn working_key(value: &'static str, millis_left: Option<u64>, expires_at_ms: Option<u64>) -> WorkingKey {
         let found = Some(Found { value: value.into(), version: 1, millis_left });
         WorkingKey::new(&ObservedKey {
             found,
@@ -376,8 +376,8 @@ mod tests {
         })
     }
 
-    fn apply_to(command: SingleKeyCommand, mut slot: WorkingKey) -> (Reply, Option<Change>) {
-        (command.apply(&mut slot, CLOCK, 20), slot.change())
+    fn apply_to(command: SingleKeyCommand, mut working_key: WorkingKey) -> (Reply, Option<Change>) {
+        (command.apply(&mut working_key, CLOCK, 20), working_key.change())
     }
 
     fn put(value: &'static str) -> Option<Change> {
@@ -386,7 +386,7 @@ mod tests {
 
     #[test]
     fn getrange_and_setrange_match_redis() {
-        let part = |from, to| apply_to(SingleKeyCommand::GetRange(from, to), slot("This is a string", None, None)).0;
+        let part = |from, to| apply_to(SingleKeyCommand::GetRange(from, to), working_key("This is a string", None, None)).0;
         for (from, to, text) in [(0, 3, "This"), (-3, -1, "ing"), (0, -1, "This is a string"), (10, 100, "string")] {
             assert_eq!(part(from, to), Reply::text(text));
         }
@@ -395,7 +395,7 @@ mod tests {
             apply_to(SingleKeyCommand::SetRange(3, "xy".into()), WorkingKey::MISSING),
             (Reply::Number(5), put("\0\0\0xy"))
         );
-        assert_eq!(apply_to(SingleKeyCommand::SetRange(1, "xy".into()), slot("abcd", Some(5), None)).1, put("axyd"));
+        assert_eq!(apply_to(SingleKeyCommand::SetRange(1, "xy".into()), working_key("abcd", Some(5), None)).1, put("axyd"));
         assert_eq!(apply_to(SingleKeyCommand::SetRange(3, "".into()), WorkingKey::MISSING), (Reply::Number(0), None));
         assert_matches!(
             apply_to(SingleKeyCommand::SetRange(usize::MAX, "x".into()), WorkingKey::MISSING),
@@ -405,8 +405,8 @@ mod tests {
 
     #[test]
     fn a_write_of_the_same_value_is_a_change() {
-        assert_eq!(apply_to(SingleKeyCommand::SetRange(0, "v".into()), slot("v", None, None)).1, put("v"));
-        assert_eq!(apply_to(SingleKeyCommand::Add(0), slot("7", None, None)).1, put("7"));
+        assert_eq!(apply_to(SingleKeyCommand::SetRange(0, "v".into()), working_key("v", None, None)).1, put("v"));
+        assert_eq!(apply_to(SingleKeyCommand::Add(0), working_key("7", None, None)).1, put("7"));
         assert_eq!(apply_to(SingleKeyCommand::Remove, WorkingKey::MISSING).1, None);
     }
 
@@ -414,7 +414,7 @@ mod tests {
     fn expire_honours_its_conditions() {
         let expire = |condition, before| {
             let (reply, change) =
-                apply_to(SingleKeyCommand::Expire(Expiry::Millis(50), condition), slot("v", before, None));
+                apply_to(SingleKeyCommand::Expire(Expiry::Millis(50), condition), working_key("v", before, None));
             assert_eq!(change, (reply == Reply::Number(1)).then_some(Change::Keep(Ttl::Millis(50))));
             reply == Reply::Number(1)
         };
@@ -422,19 +422,19 @@ mod tests {
         assert!(!expire(ExpireCondition::HasNoTtl, Some(9)) && !expire(ExpireCondition::HasTtl, None));
         assert!(expire(ExpireCondition::Longer, Some(9)) && !expire(ExpireCondition::Longer, None));
         assert!(expire(ExpireCondition::Shorter, None) && !expire(ExpireCondition::Shorter, Some(9)));
-        let over = apply_to(SingleKeyCommand::Expire(Expiry::Past, ExpireCondition::Always), slot("v", None, None));
+        let over = apply_to(SingleKeyCommand::Expire(Expiry::Past, ExpireCondition::Always), working_key("v", None, None));
         assert_eq!(over, (Reply::Number(1), Some(Change::Remove)));
-        let persisted = apply_to(SingleKeyCommand::Persist, slot("v", Some(1), None));
+        let persisted = apply_to(SingleKeyCommand::Persist, working_key("v", Some(1), None));
         assert_eq!(persisted, (Reply::Number(1), Some(Change::Keep(Ttl::Forever))));
-        assert_eq!(apply_to(SingleKeyCommand::Persist, slot("v", None, None)), (Reply::Number(0), None));
-        let left = |command| apply_to(command, slot("v", Some(1600), None)).0;
+        assert_eq!(apply_to(SingleKeyCommand::Persist, working_key("v", None, None)), (Reply::Number(0), None));
+        let left = |command| apply_to(command, working_key("v", Some(1600), None)).0;
         assert_eq!(left(SingleKeyCommand::TimeLeft(TimeUnit::Seconds)), Reply::Number(2));
         assert_eq!(left(SingleKeyCommand::ExpireTime(TimeUnit::Millis)), Reply::Number(2000));
     }
 
     #[test]
     fn absolute_expiry_is_reported_and_compared_exactly() {
-        let reply = |command| apply_to(command, slot("v", Some(1597), Some(2000))).0;
+        let reply = |command| apply_to(command, working_key("v", Some(1597), Some(2000))).0;
         assert_eq!(reply(SingleKeyCommand::ExpireTime(TimeUnit::Millis)), Reply::Number(2000));
         assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(2000), ExpireCondition::Longer)), Reply::Number(0));
         assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(1999), ExpireCondition::Shorter)), Reply::Number(1));

@@ -63,9 +63,9 @@ impl WorkingKey {
     pub const MISSING: WorkingKey =
         WorkingKey { value: None, ttl: Ttl::Forever, has_new_value: false, has_new_ttl: false };
 
-    pub fn new(seen: &ObservedKey) -> WorkingKey {
-        let Some(found) = &seen.found else { return WorkingKey::MISSING };
-        let ttl = match (found.millis_left, seen.expires_at_ms) {
+    pub fn new(observed: &ObservedKey) -> WorkingKey {
+        let Some(found) = &observed.found else { return WorkingKey::MISSING };
+        let ttl = match (found.millis_left, observed.expires_at_ms) {
             (Some(millis), Some(expires_at_ms)) => Ttl::Until { millis, expires_at_ms },
             (Some(millis), None) => Ttl::Millis(millis),
             (None, _) => Ttl::Forever,

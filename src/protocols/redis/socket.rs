@@ -62,8 +62,8 @@ impl Socket {
 
     /// Tells the port that the connection is waiting for input, so that the port can detect a client that stalls in the
     /// middle of a request. A request is incomplete if `has_missing_args` is set, or if a partial line is buffered.
-    pub fn await_request(&self, are_missing: bool) {
-        self.connection.stream.progress().await_request(are_missing || self.has_input());
+    pub fn await_request(&self, has_missing_args: bool) {
+        self.connection.stream.progress().await_request(has_missing_args || self.has_input());
     }
 
     /// Tells the port that complete requests have arrived and are being processed.

@@ -51,7 +51,7 @@ impl TxnCommand {
 
 /// Commands that take effect atomically, provided that no watched key has been written since `WATCH`.
 pub(super) struct Transaction {
-    pub jobs: Vec<TxnCommand>,
+    pub txn_commands: Vec<TxnCommand>,
     pub watched: ObservedKeys,
     /// The maximum total size of the replies, in bytes.
     pub reply_bytes_max: usize,
@@ -70,11 +70,11 @@ impl Evaluation {
 
 impl Transaction {
     fn commands(&self) -> impl Iterator<Item = &KeyCommand> {
-        self.jobs.iter().filter_map(TxnCommand::command)
+        self.txn_commands.iter().filter_map(TxnCommand::command)
     }
 
     fn script_calls(&self) -> impl Iterator<Item = &ScriptCall> {
-        self.jobs.iter().filter_map(|job| if let TxnCommand::Script(call) = job { Some(call) } else { None })
+        self.txn_commands.iter().filter_map(|txn_command| if let TxnCommand::Script(call) = txn_command { Some(call) } else { None })
     }
 
     /// Returns the transaction's distinct keys, each with the combination of all its kinds of access.
@@ -91,20 +91,20 @@ impl Transaction {
     /// Returns whether an ordinary single-key read, which returns only the value, version and remaining TTL, tells the
     /// transaction all that it needs to know about a key.
     fn can_use_plain_read(&self) -> bool {
-        let needs_unix_end = self.commands().flat_map(KeyCommand::parts).any(|(_, part)| part.needs_absolute_expiry());
-        self.watched.is_empty() && self.script_calls().next().is_none() && !needs_unix_end
+        let needs_absolute_expiry = self.commands().flat_map(KeyCommand::parts).any(|(_, part)| part.needs_absolute_expiry());
+        self.watched.is_empty() && self.script_calls().next().is_none() && !needs_absolute_expiry
     }
 
-    fn has_watch_conflict(&self, seen: &ObservedKeys) -> bool {
-        self.watched.iter().any(|(key, earlier)| !seen[key].is_unchanged_since(earlier))
+    fn has_watch_conflict(&self, observed: &ObservedKeys) -> bool {
+        self.watched.iter().any(|(key, earlier)| !observed[key].is_unchanged_since(earlier))
     }
 }
 
 impl CommandBatch {
     /// Runs one command as a transaction.
-    pub async fn transact_one(&self, job: TxnCommand) -> Result<ReservedReply, CommandError> {
+    pub async fn transact_one(&self, txn_command: TxnCommand) -> Result<ReservedReply, CommandError> {
         let reply_bytes_max = self.gateway.budget.responses.size();
-        let transaction = Transaction { jobs: vec![job], watched: ObservedKeys::new(), reply_bytes_max };
+        let transaction = Transaction { txn_commands: vec![txn_command], watched: ObservedKeys::new(), reply_bytes_max };
         let ReservedReply { reply, memory } = self.transact(&transaction).await?;
         let reply = if let Reply::List(mut replies) = reply { replies.pop() } else { None };
         Ok(ReservedReply { reply: reply.expect("a command without a watch has a reply"), memory })
@@ -121,8 +121,8 @@ impl CommandBatch {
         let _in_flight = self.admit(is_read).await?;
         let mut memory = Reservation::default();
         let replies = if is_read {
-            let seen = self.read_keys(transaction, &keys).await?;
-            self.evaluate(transaction, &seen, &mut memory).await?.replies
+            let observed = self.read_keys(transaction, &keys).await?;
+            self.evaluate(transaction, &observed, &mut memory).await?.replies
         } else {
             self.run_write_transaction(transaction, keys, &mut memory).await?
         };
@@ -157,27 +157,27 @@ impl CommandBatch {
         }
         let mut values = Reservation::default();
         // Watched keys need locks: a version check would miss a watched key that was created and deleted again.
-        let mut may_race = keys.len() <= 1 && transaction.watched.is_empty();
+        let mut is_optimistic = keys.len() <= 1 && transaction.watched.is_empty();
         for _ in 0..ATTEMPTS_MAX {
-            if may_race {
-                let mut seen = self.with_precommit_deadline(Box::pin(self.read_keys(transaction, &keys))).await?;
-                let outcome = self.evaluate(transaction, &seen, memory).await?;
+            if is_optimistic {
+                let mut observed = self.with_precommit_deadline(Box::pin(self.read_keys(transaction, &keys))).await?;
+                let outcome = self.evaluate(transaction, &observed, memory).await?;
                 if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
-                    drop((seen, outcome));
+                    drop((observed, outcome));
                     self.reserve(&self.gateway.budget.requests, &mut values, bytes).await?;
                     continue;
                 }
                 let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
                 let ObservedKey { found, revision, .. } =
-                    seen.remove(&key).expect("only a key that was read is changed");
+                    observed.remove(&key).expect("only a key that was read is changed");
                 let version = found.map(|found| found.version);
                 // The commands created the key and deleted it again. Take the lock, since a plain delete of a missing
                 // key would leave no trace for `WATCH`.
                 if version.is_none() && change == Change::Remove {
-                    may_race = false;
+                    is_optimistic = false;
                     continue;
                 }
-                let write = write_of(key, change);
+                let write = to_write(key, change);
                 // Use `compare_and_swap` for scripts, since its outcome can be recovered after a lost response. Clients
                 // handle an unknown outcome badly, see `Session::reject_script_fallback`.
                 let is_done = if transaction.script_calls().next().is_some() {
@@ -189,11 +189,11 @@ impl CommandBatch {
                     return Ok(outcome.replies);
                 }
                 probe!(Transactions, "a Redis command that reads and then writes loses a race and begins again");
-                may_race = false;
+                is_optimistic = false;
             } else {
                 let locked = Box::pin(self.with_deadline(true, self.gateway.lock(keys.clone())));
                 let locked =
-                    self.with_precommit_deadline(locked).await.map_err(|halt| self.retry_on_no_memory(halt))?;
+                    self.with_precommit_deadline(locked).await.map_err(|error| self.retry_on_no_memory(error))?;
                 let outcome = self.evaluate(transaction, locked.observed(), memory).await?;
                 if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
                     drop((locked, outcome));
@@ -212,11 +212,11 @@ impl CommandBatch {
     fn compile_program(&self, transaction: &Transaction) -> Option<Program> {
         let clock = self.clock();
         let mut program = Program::default();
-        for (key, seen) in &transaction.watched {
-            program.conditions.push((key.clone(), Test::When(When::Version(seen.found.as_ref()?.version))));
+        for (key, observed) in &transaction.watched {
+            program.conditions.push((key.clone(), Test::When(When::Version(observed.found.as_ref()?.version))));
         }
-        for job in &transaction.jobs {
-            let parts = match job {
+        for txn_command in &transaction.txn_commands {
+            let parts = match txn_command {
                 TxnCommand::OnKeys(KeyCommand::PerKey((parts, _))) => parts,
                 TxnCommand::Replied(_) => continue,
                 _ => return None,
@@ -234,18 +234,18 @@ impl CommandBatch {
         program: Program,
         memory: &mut Reservation,
     ) -> Result<Option<Vec<Reply>>, CommandError> {
-        let known = |job: &TxnCommand| if let TxnCommand::Replied(reply) = job { reply.bytes() } else { 0 };
-        self.try_reserve_reply(memory, transaction.jobs.iter().map(known).sum())?;
+        let known = |txn_command: &TxnCommand| if let TxnCommand::Replied(reply) = txn_command { reply.bytes() } else { 0 };
+        self.try_reserve_reply(memory, transaction.txn_commands.iter().map(known).sum())?;
         let ran = self.with_deadline(false, self.gateway.transact_large(program)).await?;
         let mut results = ran.results.into_iter().flatten();
-        let reply = |job: &TxnCommand| match job {
+        let reply = |txn_command: &TxnCommand| match txn_command {
             TxnCommand::OnKeys(KeyCommand::PerKey((parts, combine))) => {
                 combine.merge(parts.iter().map(|(_, command)| command.step_reply(results.next())).collect())
             }
             TxnCommand::Replied(reply) => reply.clone(),
             _ => unreachable!("no program has such a command"),
         };
-        Ok(ran.conditions_held.then(|| transaction.jobs.iter().map(reply).collect()))
+        Ok(ran.conditions_held.then(|| transaction.txn_commands.iter().map(reply).collect()))
     }
 
     /// Reads the keys atomically, without holding locks afterwards.
@@ -257,25 +257,25 @@ impl CommandBatch {
         let Some((key, _)) = keys.first_key_value() else { return Ok(ObservedKeys::new()) };
         // Prefer an ordinary single-key read, which a follower can serve.
         if keys.len() == 1 && transaction.can_use_plain_read() {
-            let seen = self.with_deadline(true, plain_read(&self.gateway, key)).await?;
+            let observed = self.with_deadline(true, plain_read(&self.gateway, key)).await?;
             // If the TTL is very long, fall through to a read that also returns the absolute expiry time. The store
             // caps the remaining TTL that it reports, so the real expiry may be later.
-            let is_far = seen.found.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
+            let is_far = observed.found.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
             if !is_far {
-                return Ok(ObservedKeys::from([(key.clone(), seen)]));
+                return Ok(ObservedKeys::from([(key.clone(), observed)]));
             }
         }
         let keys = keys.iter().map(|(key, key_use)| (key.clone(), key_use.needs_value));
         let has_script = transaction.script_calls().next().is_some();
         self.with_deadline(true, self.gateway.read_atomic(keys.collect(), has_script))
             .await
-            .map_err(|halt| self.retry_on_no_memory(halt))
+            .map_err(|error| self.retry_on_no_memory(error))
     }
 
     /// Converts an out-of-memory error from reading a transaction's keys into [`CommandError::NeedsMemory`]. The
     /// command is then retried once there is enough memory for the largest read that a transaction may make.
-    fn retry_on_no_memory(&self, halt: CommandError) -> CommandError {
-        match halt {
+    fn retry_on_no_memory(&self, error: CommandError) -> CommandError {
+        match error {
             CommandError::Failed(failure) if failure.is(Cause::NoMemory) => {
                 CommandError::NeedsMemory(self.gateway.budget.responses.size() / 2)
             }
@@ -288,26 +288,26 @@ impl CommandBatch {
     async fn evaluate(
         &self,
         transaction: &Transaction,
-        seen: &ObservedKeys,
+        observed: &ObservedKeys,
         memory: &mut Reservation,
     ) -> Result<Evaluation, CommandError> {
-        if transaction.has_watch_conflict(seen) {
+        if transaction.has_watch_conflict(observed) {
             return Ok(Evaluation::ABORTED);
         }
-        let draft = TxnDraft::new(seen, self.clock(), &self.gateway.limits);
+        let draft = TxnDraft::new(observed, self.clock(), &self.gateway.limits);
         let replies_max = transaction.reply_bytes_max;
         let outcome = match transaction.script_calls().next() {
-            None => run_jobs(&transaction.jobs, draft, replies_max, |_, _| unreachable!("there is no script"))?,
+            None => evaluate_commands(&transaction.txn_commands, draft, replies_max, |_, _| unreachable!("there is no script"))?,
             Some(call) => {
-                let jobs = transaction.jobs.clone();
+                let txn_commands = transaction.txn_commands.clone();
                 // Give scripts the time reported by the keys' shards rather than this node's clock. Scripts such as
                 // rate limiters compare timestamps across calls, and those calls may run on nodes whose clocks differ.
-                let unix_time = seen.values().filter_map(|seen| seen.unix_time).max();
+                let unix_time = observed.values().filter_map(|observed| observed.unix_time).max();
                 planted!(ScriptTimeOfNode, let unix_time = None::<u64>);
                 let unix_time = unix_time.unwrap_or(draft.clock.unix_millis);
                 let work = move |budget| {
                     let budget = Rc::new(budget);
-                    run_jobs(&jobs, draft, replies_max, |call, draft| {
+                    evaluate_commands(&txn_commands, draft, replies_max, |call, draft| {
                         draft.at_time(unix_time, |draft| script::run(&call.script, draft, &budget))
                     })
                 };
@@ -327,10 +327,10 @@ impl CommandBatch {
         values: &mut Reservation,
     ) -> Result<(), usize> {
         let sent = UNCHARGED_BYTES / self.running_lanes + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
-        let made = outcome.changes.values().map(Change::bytes).sum::<usize>().saturating_sub(sent);
-        self.gateway.budget.requests.resize(values, made).map_err(|_| {
+        let generated_bytes = outcome.changes.values().map(Change::bytes).sum::<usize>().saturating_sub(sent);
+        self.gateway.budget.requests.resize(values, generated_bytes).map_err(|_| {
             *values = Reservation::default();
-            made
+            generated_bytes
         })
     }
 
@@ -342,16 +342,16 @@ impl CommandBatch {
     }
 }
 
-fn run_jobs(
-    jobs: &[TxnCommand],
+fn evaluate_commands(
+    txn_commands: &[TxnCommand],
     mut draft: TxnDraft,
     replies_max: usize,
     run_script: impl Fn(&ScriptCall, &mut TxnDraft) -> Result<Reply, Error>,
 ) -> Result<Evaluation, Error> {
-    let mut replies = Vec::with_capacity(jobs.len());
+    let mut replies = Vec::with_capacity(txn_commands.len());
     let mut bytes = 0;
-    for job in jobs {
-        let reply = match job {
+    for txn_command in txn_commands {
+        let reply = match txn_command {
             TxnCommand::OnKeys(command) => draft.run(command)?,
             TxnCommand::Script(call) => run_script(call, &mut draft)?,
             TxnCommand::Replied(reply) => reply.clone(),
@@ -370,7 +370,7 @@ pub(super) fn replies_too_long(bytes_max: usize) -> Error {
 }
 
 /// Converts a change into the equivalent edit and TTL.
-pub(super) fn edit_of(change: Change) -> (Edit, Ttl) {
+pub(super) fn to_edit_and_ttl(change: Change) -> (Edit, Ttl) {
     match change {
         Change::Put(value, ttl) => (Edit::Put(value), ttl),
         Change::Keep(ttl) => (Edit::Keep, ttl),
@@ -378,8 +378,8 @@ pub(super) fn edit_of(change: Change) -> (Edit, Ttl) {
     }
 }
 
-fn write_of(key: Bytes, change: Change) -> Write {
-    let (edit, ttl) = edit_of(change);
+fn to_write(key: Bytes, change: Change) -> Write {
+    let (edit, ttl) = to_edit_and_ttl(change);
     Write { ttl, ..Write::plain(key, edit) }
 }
 

@@ -11,7 +11,7 @@ mod routes;
 use generated::{cell, keep_current};
 
 #[test]
-fn the_description_is_current() {
+fn openapi_json_is_up_to_date() {
     keep_current("src/client/api/openapi.json", &format!("{:#}\n", routes::describe()));
 }
 
@@ -24,6 +24,6 @@ fn the_manual_explains_each_error_code() {
 }
 
 #[test]
-fn the_page_of_the_admin_api_is_current() {
+fn admin_api_page_is_up_to_date() {
     keep_current("tests/snapshots/admin-api.md", &page::page(&routes::describe()));
 }

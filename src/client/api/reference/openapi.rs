@@ -166,15 +166,15 @@ impl Route<'_> {
     }
 
     /// Adds an optional parameter. `location` is `query` or `header`.
-    pub fn optional(self, place: &str, name: &str, schema: Value, text: &str) -> Self {
-        self.parameter(json!({ "in": place, "name": name, "schema": schema, "description": text }))
+    pub fn optional(self, location: &str, name: &str, schema: Value, text: &str) -> Self {
+        self.parameter(json!({ "in": location, "name": name, "schema": schema, "description": text }))
     }
 
     /// Adds a required parameter. `location` is `query` or `path`.
-    pub fn required(self, place: &str, name: &str, schema: Value, example: impl Into<Value>, text: &str) -> Self {
+    pub fn required(self, location: &str, name: &str, schema: Value, example: impl Into<Value>, text: &str) -> Self {
         let example = example.into();
         self.parameter(json!({
-            "in": place, "name": name, "schema": schema, "description": text, "required": true, "example": example
+            "in": location, "name": name, "schema": schema, "description": text, "required": true, "example": example
         }))
     }
 

@@ -57,11 +57,11 @@ impl<'a> Page<'a> {
         self.request_body(&operation["requestBody"]);
         // Skip the errors that all routes share, which appear as references.
         let own = entries(&operation["responses"]).filter(|(_, response)| response["$ref"].is_null());
-        let answer = |(status, response): (&String, &'a Value)| {
+        let response_row = |(status, response): (&String, &'a Value)| {
             [status.clone(), self.body(&response["content"]), text(&response["description"]).into()]
         };
-        let answers = own.map(answer).collect();
-        self.table(["status", "body", "meaning"], answers);
+        let response_rows = own.map(response_row).collect();
+        self.table(["status", "body", "meaning"], response_rows);
         while !self.unwritten.is_empty() {
             let name = self.unwritten.remove(0);
             self.schema(name);
@@ -101,11 +101,11 @@ impl<'a> Page<'a> {
 
     fn fields(&mut self, object: &'a Value) {
         // Sort by position in `required`, the only list that preserves the declaration order of the fields.
-        let place = |field: &str| list(&object["required"]).iter().position(|other| other == field);
+        let position = |field: &str| list(&object["required"]).iter().position(|other| other == field);
         let mut fields: Vec<_> = entries(&object["properties"]).filter(|(_, field)| field["const"].is_null()).collect();
-        fields.sort_by_key(|(field, _)| place(field).unwrap_or(usize::MAX));
+        fields.sort_by_key(|(field, _)| position(field).unwrap_or(usize::MAX));
         let row = |(field, schema): (&String, &'a Value)| {
-            [name(field, place(field).is_some()), self.type_name(schema), text(&schema["description"]).into()]
+            [name(field, position(field).is_some()), self.type_name(schema), text(&schema["description"]).into()]
         };
         let rows = fields.into_iter().map(row).collect();
         self.table(["field", "type", "meaning"], rows);

@@ -281,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_that_is_not_text_comes_only_in_base64() {
+    fn binary_value_is_sent_only_as_base64() {
         let value = Bytes::from_static(b"\xff");
         let event = Event::Put { key: "k".into(), value, version: 3, ttl_ms: None, listed: false };
         assert_eq!(event.lines(), b"event: put\ndata: {\"key\":\"k\",\"version\":\"3\",\"value-base64\":\"/w==\"}\n");

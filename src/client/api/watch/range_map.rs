@@ -22,14 +22,14 @@ impl<V: Copy + Default + PartialEq> RangeMap<V> {
     /// Assigns `value` to all keys in `[start, end)`. The range must not be empty.
     pub fn set(&mut self, start: &[u8], end: &[u8], value: V) {
         assert!(end.is_empty() || start < end, "the range is empty");
-        let behind = (!end.is_empty()).then(|| self.get(end));
+        let value_after = (!end.is_empty()).then(|| self.get(end));
         let inner: Vec<_> = self.inner_boundaries(start, end).map(|(key, _)| key.clone()).collect();
         for key in inner {
             self.boundaries.remove(&key);
         }
         self.set_boundary(start, self.last_up_to(Excluded(start)), value);
-        if let Some(behind) = behind {
-            self.set_boundary(end, value, behind);
+        if let Some(value_after) = value_after {
+            self.set_boundary(end, value, value_after);
         }
     }
 
@@ -80,7 +80,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn a_key_has_the_last_value_set_and_equal_neighbours_are_one_range(
+        fn last_set_wins_and_adjacent_equal_ranges_merge(
             sets in vec((any_range(), 0..3_u8), 0..12), (start, end) in any_range(), key in vec(0..4_u8, 0..4)
         ) {
             let has_key = |start: &[u8], end: &[u8]| start <= &key[..] && (end.is_empty() || &key[..] < end);

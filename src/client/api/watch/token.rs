@@ -14,11 +14,11 @@ const FORMAT: u8 = 1;
 
 /// The maximum number of spans (key ranges with their own revision) in a resume token that is sent in full with each
 /// event.
-const SHORT_SPANS_MAX: Threshold<usize> = threshold!("short-token-spans", 16);
+const SHORT_TOKEN_SPANS_MAX: Threshold<usize> = threshold!("short-token-spans", 16);
 
 /// The maximum total size in bytes of the keys that divide a resume token into spans (key ranges with their own
 /// revision), if the token is to be sent in full with each event.
-const SHORT_BYTES_MAX: Threshold<usize> = threshold!("short-token-bytes", 1024);
+const SHORT_TOKEN_BYTES_MAX: Threshold<usize> = threshold!("short-token-bytes", 1024);
 
 /// The reason why a watch token cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,7 +62,7 @@ struct EncodedToken<'a> {
     start: &'a [u8],
     /// The token's spans: consecutive key ranges, each given by its end key and the revision delivered so far. Each
     /// span starts where the previous one ends.
-    #[serde(borrow, deserialize_with = "bounded")]
+    #[serde(borrow, deserialize_with = "deserialize_bounded_spans")]
     spans: Vec<(&'a [u8], Option<u64>)>,
 }
 
@@ -89,8 +89,8 @@ impl Token {
             };
         let mut spans = RangeMap::default();
         let mut from = start;
-        for (place, &(end, revision)) in parts.iter().enumerate() {
-            let is_ascending = if end.is_empty() { place + 1 == parts.len() } else { from < end };
+        for (index, &(end, revision)) in parts.iter().enumerate() {
+            let is_ascending = if end.is_empty() { index + 1 == parts.len() } else { from < end };
             if !is_ascending || revision.is_none() && !is_listing {
                 return Err(BadToken::Corrupt);
             }
@@ -113,8 +113,8 @@ impl Token {
     /// Returns whether the token is small enough to be sent in full as the `id` of each event.
     pub fn is_short(&self) -> bool {
         let inner = || self.spans.within(&self.start, &self.end).skip(1);
-        inner().nth(SHORT_SPANS_MAX.get() - 1).is_none()
-            && inner().map(|(start, ..)| start.len()).sum::<usize>() <= SHORT_BYTES_MAX.get()
+        inner().nth(SHORT_TOKEN_SPANS_MAX.get() - 1).is_none()
+            && inner().map(|(start, ..)| start.len()).sum::<usize>() <= SHORT_TOKEN_BYTES_MAX.get()
     }
 
     /// Encodes the difference between this token and the previous one, which differs only within the `changed` ranges.
@@ -197,7 +197,7 @@ fn decode_owned<T: DeserializeOwned>(text: &str) -> Result<T, BadToken> {
 
 /// Deserializes the key ranges of a resume token, and caps their count while doing so: a range that is encoded in 2
 /// bytes takes 32 bytes in memory.
-fn bounded<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<T>, D::Error> {
+fn deserialize_bounded_spans<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<T>, D::Error> {
     struct Spans<T>(Vec<T>);
 
     impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for Spans<T> {
@@ -230,7 +230,7 @@ mod tests {
         *,
     };
 
-    fn unlisted() -> Token {
+    fn token_before_listing() -> Token {
         Token {
             cluster: 7,
             start: vec![],
@@ -243,8 +243,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn steps_lead_to_the_same_token_as_ids(sets in vec((any_range(), option::of(0..4_u64)), 0..12)) {
-            let mut token = unlisted();
+        fn applying_token_differences_reproduces_the_full_token(sets in vec((any_range(), option::of(0..4_u64)), 0..12)) {
+            let mut token = token_before_listing();
             let mut position = Position::from_token(&token.encode()).unwrap();
             for ((start, end), revision) in sets {
                 token.spans.set(&start, &end, revision);
@@ -267,19 +267,19 @@ mod tests {
 
     #[test]
     fn a_truncated_or_altered_token_is_rejected() {
-        let mut token = unlisted();
+        let mut token = token_before_listing();
         token.spans.set(b"a", b"b", Some(300));
         let text = token.encode();
-        for place in 0..text.len() {
-            let other = if &text[place..=place] == "A" { "B" } else { "A" };
-            assert_eq!(Token::decode(&text[..place]), Err(BadToken::Corrupt));
-            assert_eq!(Token::decode(&[&text[..place], other, &text[place + 1..]].concat()), Err(BadToken::Corrupt));
+        for index in 0..text.len() {
+            let other = if &text[index..=index] == "A" { "B" } else { "A" };
+            assert_eq!(Token::decode(&text[..index]), Err(BadToken::Corrupt));
+            assert_eq!(Token::decode(&[&text[..index], other, &text[index + 1..]].concat()), Err(BadToken::Corrupt));
         }
     }
 
     #[test]
     fn the_spans_of_a_token_are_limited() {
-        let mut token = unlisted();
+        let mut token = token_before_listing();
         for number in 1..=Token::SPANS_MAX as u32 {
             assert_eq!(token.is_short(), number <= 16);
             token.spans.set(&number.to_be_bytes(), b"", Some(number.into()));

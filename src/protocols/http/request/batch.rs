@@ -42,10 +42,10 @@ impl BatchParser<'_> {
         let mut parts = Vec::new();
         for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim_ascii().is_empty()) {
             if parts.len() == PARTS_MAX {
-                let why = format!("a batch has more than {PARTS_MAX} parts");
-                return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", why));
+                let reason = format!("a batch has more than {PARTS_MAX} parts");
+                return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", reason));
             }
-            parts.push(self.operation(parse_line(line).map_err(|why| bad_request(format!("line {number}: {why}")))?));
+            parts.push(self.operation(parse_line(line).map_err(|reason| bad_request(format!("line {number}: {reason}")))?));
         }
         if parts.is_empty() {
             return Err(bad_request(r#"the body is empty; a batch has lines such as {"op":"get","key":"a"}"#));
@@ -142,6 +142,6 @@ fn condition(if_match: Option<Text<'_>>, if_none_match: Option<Text<'_>>) -> Res
     }
 }
 
-fn bad_request(why: impl Into<String>) -> ApiError {
-    ApiError::bad_request("", why)
+fn bad_request(reason: impl Into<String>) -> ApiError {
+    ApiError::bad_request("", reason)
 }

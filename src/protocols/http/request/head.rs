@@ -43,8 +43,8 @@ pub fn check(head: &Parts, limits: &Limits) -> Result<(), ApiError> {
 
 fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiError> {
     if method != Method::DELETE && !header_has_only(headers, &header::CONTENT_ENCODING, &IDENTITY_ENCODINGS) {
-        let why = "content-encoding: a node decodes no body; without this header a value is stored as it is sent";
-        return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "", why));
+        let reason = "content-encoding: a node decodes no body; without this header a value is stored as it is sent";
+        return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "", reason));
     }
     reject_headers(
         headers,
@@ -80,9 +80,9 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
 }
 
 /// Fails with status 400 and the message `reason` if any of the headers `names` is present.
-fn reject_headers(headers: &HeaderMap, names: &[HeaderName], why: &str) -> Result<(), ApiError> {
+fn reject_headers(headers: &HeaderMap, names: &[HeaderName], reason: &str) -> Result<(), ApiError> {
     let found = names.iter().find(|name| headers.contains_key(*name));
-    found.map_or(Ok(()), |name| Err(ApiError::bad_request("", format!("{name}: {why}"))))
+    found.map_or(Ok(()), |name| Err(ApiError::bad_request("", format!("{name}: {reason}"))))
 }
 
 /// Returns whether every element of the comma-separated header `name` is in `valid`, ignoring case.

@@ -95,20 +95,20 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
 
 /// Returns the range that a `POST /delete-range` request deletes. Rejects empty fields, so that an unset variable in a
 /// script cannot widen the range.
-pub fn range_to_delete(asked: DeleteRange, limits: &Limits) -> Result<KeyRange, ApiError> {
+pub fn range_to_delete(request: DeleteRange, limits: &Limits) -> Result<KeyRange, ApiError> {
     // Reject an empty text bound, which may come from an unset variable in a script. To delete without that bound, a
     // client must send an empty base64 field, as the Rust client does.
-    for (name, text, base64) in [("start", &asked.start, &asked.start_base64), ("end", &asked.end, &asked.end_base64)] {
+    for (name, text, base64) in [("start", &request.start, &request.start_base64), ("end", &request.end, &request.end_base64)] {
         if text.as_deref() == Some("") && base64.is_none() {
             return Err(bad_request(format!(
                 r#"{name} is empty; to delete without that bound, send "{name}-base64": """#
             )));
         }
     }
-    let prefix = field_bytes("prefix", asked.prefix, asked.prefix_base64, limits)?;
-    let start = field_bytes("start", asked.start, asked.start_base64, limits)?;
-    let end = field_bytes("end", asked.end, asked.end_base64, limits)?;
-    let range = match (prefix, start, end, asked.all.unwrap_or(false)) {
+    let prefix = field_bytes("prefix", request.prefix, request.prefix_base64, limits)?;
+    let start = field_bytes("start", request.start, request.start_base64, limits)?;
+    let end = field_bytes("end", request.end, request.end_base64, limits)?;
+    let range = match (prefix, start, end, request.all.unwrap_or(false)) {
         (None, None, None, true) => return Ok(KeyRange::all()),
         (Some(prefix), None, None, false) => KeyRange::of_prefix(&prefix),
         (None, Some(start), Some(end), false) => checked_range(start, end)?,
@@ -156,6 +156,6 @@ pub fn field_bytes(
     }
 }
 
-fn bad_request(why: impl Into<String>) -> ApiError {
-    ApiError::bad_request("", why)
+fn bad_request(reason: impl Into<String>) -> ApiError {
+    ApiError::bad_request("", reason)
 }

@@ -32,8 +32,8 @@ pub fn program(body: &[u8], limits: &Limits) -> Result<Program, ApiError> {
     read().map_err(|error: ApiError| ApiError { error: error.error.chars().take(ERROR_CHARS_MAX).collect(), ..error })
 }
 
-fn bad_request(why: impl Into<String>) -> ApiError {
-    ApiError::bad_request("", why)
+fn bad_request(reason: impl Into<String>) -> ApiError {
+    ApiError::bad_request("", reason)
 }
 
 /// Converts each entry of the list named `list` with `read`, and prefixes an error with the entry's position.
@@ -42,12 +42,12 @@ fn convert_entries<T, U>(
     entries: Vec<T>,
     read: impl Fn(T) -> Result<U, ApiError>,
 ) -> Result<Vec<U>, ApiError> {
-    let placed = |place, error: ApiError| ApiError { error: format!("{list}[{place}]: {}", error.error), ..error };
+    let with_position = |index, error: ApiError| ApiError { error: format!("{list}[{index}]: {}", error.error), ..error };
     // Do not use `collect`, which would convert in place and keep the allocation of `entries`. The parsed JSON entries
     // are many times larger than the converted ones.
     let mut all = Vec::with_capacity(entries.len());
-    for (place, entry) in entries.into_iter().enumerate() {
-        all.push(read(entry).map_err(|error| placed(place, error))?);
+    for (index, entry) in entries.into_iter().enumerate() {
+        all.push(read(entry).map_err(|error| with_position(index, error))?);
     }
     Ok(all)
 }
@@ -80,8 +80,8 @@ fn step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
         StepKind::Expire => Step::Write(key, Edit::Keep, required_field("ttl", ttl.take())?),
         StepKind::Copy => Step::Copy { from: self::key(required_field("from", from.take())?, limits)?, to: key },
     };
-    let left = [("value", given.is_some()), ("from", from.is_some()), ("ttl", ttl.is_some()), ("by", by.is_some())];
-    match left.into_iter().find(|(_, is_left)| *is_left) {
+    let unused = [("value", given.is_some()), ("from", from.is_some()), ("ttl", ttl.is_some()), ("by", by.is_some())];
+    match unused.into_iter().find(|(_, is_unused)| *is_unused) {
         Some((name, _)) => Err(bad_request(format!("{} takes no field {name}", entry.op))),
         None => Ok(step),
     }
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn each_entry_becomes_its_part_of_the_program() {
+    fn json_transaction_is_parsed_into_conditions_and_steps() {
         let body = r#"{
             "if": [{"key":"a","exists":false}, {"key-base64":"/w==","version":"17"}, {"key":"a","value":""}],
             "then": [

@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_of_another_version_gets_the_whole_value() {
+    fn if_range_mismatch_returns_the_whole_value() {
         assert_eq!(range_of_ten_bytes("bytes=2-3", Some("\"7\"")), Some(2..4));
         for other in ["\"6\"", "W/\"7\"", "Sat, 29 Oct 1994 19:43:31 GMT"] {
             assert_eq!(range_of_ten_bytes("bytes=2-3", Some(other)), None, "{other}");

@@ -52,7 +52,7 @@ impl CommandBatch {
             Ok(None) => Vec::from_iter(self.run_alone(commands[0].per_key).await),
             Ok(Some(replies)) => replies.into_iter().map(Ok).collect(),
             Err(CommandError::NeedsMemory(_)) => Vec::new(),
-            Err(CommandError::Failed(failure)) => self.results_of_failure(commands, group, &failure),
+            Err(CommandError::Failed(failure)) => self.errors_for_failed_group(commands, group, &failure),
         };
         probe!(Transactions, results.len() < commands.len(), "a stretch of a pipeline is tried again, shorter");
         GroupOutcome { group, results }
@@ -66,7 +66,7 @@ impl CommandBatch {
             return Some(self.retry_until_memory(|| self.run_per_key_command(command)).await);
         }
         match self.run_per_key_command(command).await {
-            Ok(held) => Some(Ok(held)),
+            Ok(reply) => Some(Ok(reply)),
             Err(CommandError::Failed(failure)) => Some(Err(failure)),
             Err(CommandError::NeedsMemory(_)) => None,
         }
@@ -74,7 +74,7 @@ impl CommandBatch {
 
     /// Returns the errors to report after a group of pipelined commands has failed. Commands that get no error here had
     /// no effect, and will be retried.
-    fn results_of_failure(
+    fn errors_for_failed_group(
         &self,
         commands: &[&PipelinedCommand],
         group: CommandGroup,
@@ -102,8 +102,8 @@ impl CommandBatch {
     ) -> Result<Option<Vec<ReservedReply>>, CommandError> {
         let _in_flight = self.admit(commands.iter().all(|command| is_read(command.per_key))).await?;
         let keys = keys_to_read(commands);
-        let UnlockedRead { seen, is_atomic } = self.read_unlocked_keys(&keys).await?;
-        let mut plan = GroupPlan::new(commands, &keys, seen, self.clock(), self.gateway.limits.value_bytes_max);
+        let UnlockedRead { seen: observed, is_atomic } = self.read_unlocked_keys(&keys).await?;
+        let mut plan = GroupPlan::new(commands, &keys, observed, self.clock(), self.gateway.limits.value_bytes_max);
         if plan.command_count() == 0 {
             return Ok(None);
         }

@@ -42,9 +42,9 @@ impl<'a> PipelinedCommand<'a> {
         let mut shards = batch.gateway.shards_of(keys).into_iter();
         let clock = batch.clock();
         let mut described = Vec::with_capacity(commands.len());
-        for (place, (_, on_keys)) in commands.iter().enumerate() {
-            let may_join = is_accepted(on_keys, &batch.gateway);
-            described.push(PipelinedCommand::new(place, on_keys, &mut shards, clock, may_join));
+        for (index, (_, on_keys)) in commands.iter().enumerate() {
+            let can_be_grouped = passes_access_and_size_checks(on_keys, &batch.gateway);
+            described.push(PipelinedCommand::new(index, on_keys, &mut shards, clock, can_be_grouped));
         }
         described
     }
@@ -66,7 +66,7 @@ impl<'a> PipelinedCommand<'a> {
     }
 }
 
-fn is_accepted((parts, _): &PerKeyCommand, gateway: &Gateway) -> bool {
+fn passes_access_and_size_checks((parts, _): &PerKeyCommand, gateway: &Gateway) -> bool {
     parts.iter().all(|(key, part)| gateway.may_batch(key, part.is_read()))
         && check_part_sizes(parts, &gateway.limits).is_ok()
 }
@@ -94,7 +94,7 @@ impl CommandGroup {
     /// one atomic group. The group always has at least one command.
     pub(super) fn choose(
         lane: &[&PipelinedCommand],
-        pace: &PipelineLimits,
+        limits: &PipelineLimits,
         supported: RepeatedWriteSupport,
         clock: CommandClock,
     ) -> CommandGroup {
@@ -111,14 +111,14 @@ impl CommandGroup {
             longer.commands += 1;
             longer.keys += parts.len();
             longer.is_one_shard &= command.shard == lane[0].shard && command.other_shards.is_empty();
-            if !command.can_be_grouped || longer.keys > pace.keys_max(longer.is_one_shard) {
+            if !command.can_be_grouped || longer.keys > limits.keys_max(longer.is_one_shard) {
                 break;
             }
             for (key, part) in parts {
                 bytes += key.len() + part.bytes();
                 if !part.is_read() && !written.insert(key) {
                     longer.has_repeated_writes = true;
-                    has_second_value |= !keeps_value(part, clock);
+                    has_second_value |= !changes_only_ttl(part, clock);
                 }
             }
             has_multi_key_write |= parts.len() > 1 && !is_read(command.per_key);
@@ -149,7 +149,7 @@ impl CommandGroup {
 }
 
 /// Returns whether `write` leaves the value alone, and changes at most the TTL.
-fn keeps_value(write: &SingleKeyCommand, clock: CommandClock) -> bool {
+fn changes_only_ttl(write: &SingleKeyCommand, clock: CommandClock) -> bool {
     match write {
         SingleKeyCommand::Expire(expiry, _) | SingleKeyCommand::GetAndExpire(expiry) => expiry.ttl(clock).is_some(),
         SingleKeyCommand::Persist => true,
@@ -181,7 +181,7 @@ pub(super) mod tests {
     /// Describes test commands, using the first byte of each key as its shard id.
     pub fn described(commands: &[PerKeyCommand]) -> Vec<PipelinedCommand<'_>> {
         let mut shards = commands.iter().flat_map(|(parts, _)| parts).map(|(key, _)| Some(ShardId(key[0].into())));
-        let describe = |(place, on_keys)| PipelinedCommand::new(place, on_keys, &mut shards, CLOCK, true);
+        let describe = |(index, on_keys)| PipelinedCommand::new(index, on_keys, &mut shards, CLOCK, true);
         commands.iter().enumerate().map(describe).collect()
     }
 
@@ -189,13 +189,13 @@ pub(super) mod tests {
     fn first_group(pipeline: &'static str, supported: RepeatedWriteSupport) -> (usize, bool) {
         let commands = parsed(pipeline);
         let commands = described(&commands);
-        let stretch = CommandGroup::choose(
+        let group = CommandGroup::choose(
             &Vec::from_iter(&commands),
             &PipelineLimits::new(PipelineOrder::Connection),
             supported,
             CLOCK,
         );
-        (stretch.commands, stretch.is_stepwise())
+        (group.commands, group.is_stepwise())
     }
 
     #[test]

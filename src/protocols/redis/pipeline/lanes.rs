@@ -64,16 +64,16 @@ mod tests {
     };
 
     #[test]
-    fn a_command_on_several_shards_joins_their_lanes() {
+    fn multi_shard_command_stays_ordered_with_commands_on_each_shard() {
         let commands = parsed("SET a 1; GET b; SET c 1; GET a2; MGET c d; GET d; MSET d 1 b 1; GET e");
         let commands = described(&commands);
-        let places = |order| -> Vec<Vec<usize>> {
+        let lane_indexes = |order| -> Vec<Vec<usize>> {
             split_into_lanes(&commands, order)
                 .iter()
                 .map(|lane| lane.iter().map(|command| command.index).collect())
                 .collect()
         };
-        assert_eq!(places(PipelineOrder::Shard), [vec![0, 3], vec![1, 2, 4, 5, 6], vec![7]]);
-        assert_eq!(places(PipelineOrder::Connection), [Vec::from_iter(0..8)]);
+        assert_eq!(lane_indexes(PipelineOrder::Shard), [vec![0, 3], vec![1, 2, 4, 5, 6], vec![7]]);
+        assert_eq!(lane_indexes(PipelineOrder::Connection), [Vec::from_iter(0..8)]);
     }
 }

@@ -47,8 +47,8 @@ impl Pipeline {
             [] => Ok(()),
             [(name, command)] => {
                 let result = batch.retry_until_memory(|| batch.run_per_key_command(command)).await;
-                let held = reply_to(command, result, batch);
-                push_reply(*name, held, batch, protocol, socket);
+                let reply = reply_to(command, result, batch);
+                push_reply(*name, reply, batch, protocol, socket);
                 socket.flush_if_due(batch).await
             }
             _ => Box::pin(self.run_in_groups(batch, protocol, socket)).await,
@@ -68,26 +68,26 @@ impl Pipeline {
             lanes.retain(|lane| !lane.is_empty());
             lanes.sort_unstable_by_key(|lane| lane[0].index);
             batch.running_lanes = lanes.len().min(lanes_max);
-            let tries = try_lanes(&lanes[..batch.running_lanes], batch).await;
+            let outcomes = try_lanes(&lanes[..batch.running_lanes], batch).await;
             batch.running_lanes = 1;
 
             // If memory ran out, run only one lane (independent command sequence) in the next round. A command may wait
             // for memory only if no other lane is running.
-            let lacks_memory = tries.iter().any(|(_, tried)| tried.lacks_memory());
+            let lacks_memory = outcomes.iter().any(|(_, outcome)| outcome.lacks_memory());
             lanes_max = if lacks_memory { 1 } else { CONCURRENT_LANES_MAX.get().min(2 * lanes_max) };
             let waited = batch.elapsed();
-            batch.pipeline_limits.adapt(tries.iter().map(|(_, tried)| (tried.group, tried.results.len())), waited);
-            for (lane, tried) in tries {
-                let (answered, rest) = lanes[lane].split_at(tried.results.len());
+            batch.pipeline_limits.adapt(outcomes.iter().map(|(_, outcome)| (outcome.group, outcome.results.len())), waited);
+            for (lane, outcome) in outcomes {
+                let (completed, rest) = lanes[lane].split_at(outcome.results.len());
                 lanes[lane] = rest;
-                for (command, result) in answered.iter().zip(tried.results) {
+                for (command, result) in completed.iter().zip(outcome.results) {
                     replies[command.index] = Some(reply_to(command.per_key, result, batch));
                 }
             }
 
             let written_before = written;
-            while let Some(held) = replies.get_mut(written).and_then(Option::take) {
-                push_reply(self.commands[written].0, held, batch, protocol, socket);
+            while let Some(reply) = replies.get_mut(written).and_then(Option::take) {
+                push_reply(self.commands[written].0, reply, batch, protocol, socket);
                 written += 1;
             }
             // Renew the deadline only after progress, so that all attempts of a command share one timeout.
@@ -106,8 +106,8 @@ async fn try_lanes(lanes: &[&[&PipelinedCommand<'_>]], batch: &CommandBatch) -> 
         return vec![(0, batch.try_next_group(lane).await)];
     }
     let running = FuturesUnordered::new();
-    for (place, lane) in lanes.iter().enumerate() {
-        running.push(batch.try_next_group(lane).map(move |tried| (place, tried)));
+    for (index, lane) in lanes.iter().enumerate() {
+        running.push(batch.try_next_group(lane).map(move |outcome| (index, outcome)));
     }
     running.collect().await
 }
@@ -121,10 +121,10 @@ fn reply_to(command: &PerKeyCommand, result: Result<ReservedReply, Error>, batch
     })
 }
 
-fn push_reply(name: CommandName, held: ReservedReply, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) {
-    name.probe(held.reply.is_error());
+fn push_reply(name: CommandName, reply: ReservedReply, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) {
+    name.probe(reply.reply.is_error());
     if matches!(name, CommandName::Get | CommandName::Mget) {
-        batch.record_hits(&held.reply);
+        batch.record_hits(&reply.reply);
     }
-    socket.push_reply(held, protocol);
+    socket.push_reply(reply, protocol);
 }

@@ -16,7 +16,7 @@ use crate::{
     resp::Reply,
     single_key::SingleKeyCommand,
     slot::{CommandClock, WorkingKey},
-    transaction::edit_of,
+    transaction::to_edit_and_ttl,
 };
 
 /// The maximum size in bytes of the values that one group of pipelined commands reads, and of its replies.
@@ -32,8 +32,8 @@ pub(super) fn keys_to_read(commands: &[&PipelinedCommand]) -> Vec<(Bytes, bool)>
     keys.sort_unstable_by(|one, other| one.0.cmp(&other.0).then(other.1.cmp(&one.1)));
     keys.dedup_by(|later, first| later.0 == first.0);
     for (key, part) in parts_of(true) {
-        if let Ok(place) = keys.binary_search_by(|(read, _)| read.cmp(key)) {
-            keys[place].1 |= part.key_use().needs_value;
+        if let Ok(index) = keys.binary_search_by(|(read, _)| read.cmp(key)) {
+            keys[index].1 |= part.key_use().needs_value;
         }
     }
     keys
@@ -42,9 +42,9 @@ pub(super) fn keys_to_read(commands: &[&PipelinedCommand]) -> Vec<(Bytes, bool)>
 /// A key that was read before the commands were evaluated.
 struct PrefetchedKey {
     key: Bytes,
-    seen: ObservedKey,
+    observed: ObservedKey,
     /// The state of the key after the commands evaluated so far.
-    slot: WorkingKey,
+    working_key: WorkingKey,
     /// The index of the first command that depends on this key.
     first_use: Option<usize>,
 }
@@ -78,15 +78,15 @@ impl GroupPlan {
     pub fn new(
         commands: &[&PipelinedCommand],
         keys: &[(Bytes, bool)],
-        seen: Vec<ObservedKey>,
+        observed: Vec<ObservedKey>,
         clock: CommandClock,
         value_bytes_max: usize,
     ) -> GroupPlan {
-        let read = keys.iter().zip(seen);
-        let read = read.map(|((key, _), seen)| PrefetchedKey {
+        let read = keys.iter().zip(observed);
+        let read = read.map(|((key, _), observed)| PrefetchedKey {
             key: key.clone(),
-            slot: WorkingKey::new(&seen),
-            seen,
+            working_key: WorkingKey::new(&observed),
+            observed,
             first_use: None,
         });
         let mut plan = GroupPlan {
@@ -113,30 +113,30 @@ impl GroupPlan {
 
     /// Plans the next command for one of its keys. Returns `false` if the command has to run alone.
     fn add(&mut self, key: &Bytes, part: &SingleKeyCommand, clock: CommandClock, value_bytes_max: usize) -> bool {
-        let Ok(place) = self.read_keys.binary_search_by(|read| read.key.cmp(key)) else {
+        let Ok(index) = self.read_keys.binary_search_by(|read| read.key.cmp(key)) else {
             let Some(step) = part.to_step(key, clock) else { return false };
             self.steps.push(step);
             self.parts.push(PlannedKeyCommand { reply: None, has_step: true });
             return true;
         };
-        let read = &mut self.read_keys[place];
-        if read.seen.is_in_doubt {
+        let read = &mut self.read_keys[index];
+        if read.observed.is_in_doubt {
             return false;
         }
         read.first_use.get_or_insert(self.cumulative_steps.len());
-        let was_there = read.slot.exists();
-        let reply = part.apply(&mut read.slot, clock, value_bytes_max);
-        let change = read.slot.take_change();
+        let existed = read.working_key.exists();
+        let reply = part.apply(&mut read.working_key, clock, value_bytes_max);
+        let change = read.working_key.take_change();
         // The command created the key and deleted it again, as `SET` with an expiry in the past does. Run it alone: in
         // a group it would become a delete of a missing key, which a client that uses `WATCH` would not notice.
-        if !was_there && change == Some(Change::Remove) {
+        if !existed && change == Some(Change::Remove) {
             return false;
         }
         self.reply_bytes += reply.bytes();
         self.parts.push(PlannedKeyCommand { reply: Some(reply), has_step: change.is_some() });
         if let Some(change) = change {
             self.grown_bytes += change.bytes().saturating_sub(part.bytes());
-            let (edit, ttl) = edit_of(change);
+            let (edit, ttl) = to_edit_and_ttl(change);
             self.steps.push(Step::Write(key.clone(), edit, ttl));
         }
         true
@@ -154,8 +154,8 @@ impl GroupPlan {
         }
         let mut program = Program { then: std::mem::take(&mut self.steps), ..Program::default() };
         for read in &self.read_keys {
-            if read.first_use.is_some_and(|place| place < self.command_count()) {
-                let when = read.seen.found.as_ref().map_or(When::Absent, |found| When::Version(found.version));
+            if read.first_use.is_some_and(|index| index < self.command_count()) {
+                let when = read.observed.found.as_ref().map_or(When::Absent, |found| When::Version(found.version));
                 program.conditions.push((read.key.clone(), Test::When(when)));
             }
         }
@@ -174,7 +174,7 @@ impl GroupPlan {
     pub fn commands_unchanged_in(&self, later: &[ObservedKey]) -> usize {
         let mut commands = self.command_count();
         for (read, later) in self.read_keys.iter().zip(later) {
-            if later.is_in_doubt || !later.is_unchanged_since(&read.seen) {
+            if later.is_in_doubt || !later.is_unchanged_since(&read.observed) {
                 commands = commands.min(read.first_use.unwrap_or(commands));
             }
         }
@@ -188,12 +188,12 @@ impl GroupPlan {
         let mut replies = Vec::with_capacity(commands.len());
         for command in commands {
             let (parts, combine) = command.per_key;
-            let mut of_keys = Vec::with_capacity(parts.len());
+            let mut key_replies = Vec::with_capacity(parts.len());
             for ((_, part), PlannedKeyCommand { reply, has_step }) in parts.iter().zip(&mut planned) {
                 let result = if has_step { results.next() } else { None };
-                of_keys.push(reply.unwrap_or_else(|| part.step_reply(result)));
+                key_replies.push(reply.unwrap_or_else(|| part.step_reply(result)));
             }
-            replies.push(combine.merge(of_keys));
+            replies.push(combine.merge(key_replies));
         }
         replies
     }
@@ -209,21 +209,21 @@ mod tests {
     };
 
     /// Returns an observed key with the value "7".
-    fn seen(version: u64, is_in_doubt: bool) -> ObservedKey {
+    fn observed(version: u64, is_in_doubt: bool) -> ObservedKey {
         let found = Some(Found { value: "7".into(), version, millis_left: None });
         ObservedKey { found, expires_at_ms: None, revision: version, last_removal: 0, is_in_doubt, unix_time: None }
     }
 
-    fn plan(pipeline: &'static str, seen: Vec<ObservedKey>) -> GroupPlan {
+    fn plan(pipeline: &'static str, observed: Vec<ObservedKey>) -> GroupPlan {
         let commands = parsed(pipeline);
         let commands = described(&commands);
         let commands = Vec::from_iter(&commands);
-        GroupPlan::new(&commands, &keys_to_read(&commands), seen, CLOCK, 100)
+        GroupPlan::new(&commands, &keys_to_read(&commands), observed, CLOCK, 100)
     }
 
     #[test]
     fn only_keys_that_were_read_become_conditions() {
-        let mut plan = plan("INCR a; INCR b; EXISTS b; SET b 1 NX; DEL c; GET d", vec![seen(3, false), seen(4, true)]);
+        let mut plan = plan("INCR a; INCR b; EXISTS b; SET b 1 NX; DEL c; GET d", vec![observed(3, false), observed(4, true)]);
         let program = plan.take_program().unwrap();
         assert_eq!(program.conditions, [("b".into(), Test::When(When::Version(3)))]);
         assert_eq!(program.then[0], Step::Write("a".into(), Edit::Add(1), Ttl::Keep));
@@ -233,9 +233,9 @@ mod tests {
 
     #[test]
     fn reads_are_valid_up_to_the_first_changed_key() {
-        let plan = plan("GET c; GET a; MGET c b; GET a", vec![seen(1, false); 3]);
-        assert_eq!(plan.commands_unchanged_in(&[seen(1, false), seen(1, false), seen(1, false)]), 4);
-        assert_eq!(plan.commands_unchanged_in(&[seen(1, false), seen(2, false), seen(1, false)]), 2);
-        assert_eq!(plan.commands_unchanged_in(&[seen(1, true), seen(2, false), seen(1, false)]), 1);
+        let plan = plan("GET c; GET a; MGET c b; GET a", vec![observed(1, false); 3]);
+        assert_eq!(plan.commands_unchanged_in(&[observed(1, false), observed(1, false), observed(1, false)]), 4);
+        assert_eq!(plan.commands_unchanged_in(&[observed(1, false), observed(2, false), observed(1, false)]), 2);
+        assert_eq!(plan.commands_unchanged_in(&[observed(1, true), observed(2, false), observed(1, false)]), 1);
     }
 }

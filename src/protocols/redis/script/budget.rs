@@ -55,8 +55,8 @@ impl ScriptBudget {
     }
 
     /// Aborts the transaction, and returns the Lua error that terminates the script. Only the first reason is kept.
-    pub fn abort(&self, why: String) -> mlua::Error {
-        self.abort_reason.borrow_mut().get_or_insert(why);
+    pub fn abort(&self, reason: String) -> mlua::Error {
+        self.abort_reason.borrow_mut().get_or_insert(reason);
         mlua::Error::runtime("the script is ended")
     }
 

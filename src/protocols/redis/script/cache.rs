@@ -31,7 +31,7 @@ const SCRIPTS_MAX: usize = 4096;
 /// The maximum total size in bytes of the scripts in one cache.
 const CACHE_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of scripts that run concurrently. Each needs a thread, and memory.
-const RUNNING_MAX: usize = 2;
+const RUNNING_SCRIPTS_MAX: usize = 2;
 
 /// A node's cached scripts, and the limit on concurrently running scripts.
 pub struct Scripts {
@@ -91,23 +91,23 @@ impl ScriptThreads {
         batch: &CommandBatch,
         work: impl FnOnce(ScriptBudget) -> T + Send + 'static,
     ) -> Result<T, CommandError> {
-        let in_turn = async {
-            let turn = self.0.clone().acquire_owned().await.expect("the line is never closed");
+        let run_with_permit = async {
+            let permit = self.0.clone().acquire_owned().await.expect("the line is never closed");
             let gateway = batch.gateway.clone();
             let rng = batch.gateway.env.rng();
             let work = move || {
-                let _turn = turn;
+                let _permit = permit;
                 work(ScriptBudget::new(&gateway, rng))
             };
             Ok::<_, CommandError>(batch.gateway.env.offload(work).await)
         };
-        batch.with_deadline(true, in_turn).await
+        batch.with_deadline(true, run_with_permit).await
     }
 }
 
 impl Default for Scripts {
     fn default() -> Scripts {
-        Scripts { caches: Mutex::default(), threads: ScriptThreads(semaphore("running scripts", RUNNING_MAX)) }
+        Scripts { caches: Mutex::default(), threads: ScriptThreads(semaphore("running scripts", RUNNING_SCRIPTS_MAX)) }
     }
 }
 
@@ -132,7 +132,7 @@ impl Scripts {
     ) -> Result<Result<ScriptCall, String>, CommandError> {
         let (keys, rest) = match split_keys(&args[1], &args[2..]) {
             Ok(split) => split,
-            Err(why) => return Ok(Err(why)),
+            Err(reason) => return Ok(Err(reason)),
         };
         let found = match name {
             CommandName::Eval | CommandName::EvalRo => {
@@ -181,7 +181,7 @@ impl Scripts {
     async fn load(
         &self,
         source: &Bytes,
-        is_named: bool,
+        is_used_by_hash: bool,
         batch: &CommandBatch,
     ) -> Result<Result<String, String>, CommandError> {
         if source.len() > SOURCE_BYTES_MAX {
@@ -189,13 +189,13 @@ impl Scripts {
         }
         let sha = sha1_hex(source);
         // Compare the sources too, since SHA-1 hashes can collide. The script that was cached first keeps the hash.
-        if self.caches().for_caller(batch.gateway.caller()).touch(&sha, is_named).as_ref() == Some(source) {
+        if self.caches().for_caller(batch.gateway.caller()).touch(&sha, is_used_by_hash).as_ref() == Some(source) {
             return Ok(Ok(sha));
         }
         let text = source.clone();
         let compiled = self.threads.run(batch, move |budget| sandbox::compile(&text, &budget)).await?;
         Ok(compiled.map(|()| {
-            self.caches().for_caller(batch.gateway.caller()).add(&sha, source, is_named);
+            self.caches().for_caller(batch.gateway.caller()).add(&sha, source, is_used_by_hash);
             sha
         }))
     }
@@ -210,11 +210,11 @@ impl ScriptCaches {
 
 impl ScriptCache {
     /// Returns the source of a cached script, and marks the script as recently used.
-    fn touch(&mut self, sha: &str, is_named: bool) -> Option<Bytes> {
+    fn touch(&mut self, sha: &str, is_used_by_hash: bool) -> Option<Bytes> {
         let (source, rank) = self.by_sha.get_mut(sha)?;
         let sha = self.by_rank.remove(rank).expect("each script has a rank");
         self.uses += 1;
-        *rank = EvictionRank { is_used_by_hash: rank.is_used_by_hash || is_named, last_use: self.uses };
+        *rank = EvictionRank { is_used_by_hash: rank.is_used_by_hash || is_used_by_hash, last_use: self.uses };
         self.by_rank.insert(*rank, sha);
         Some(source.clone())
     }
@@ -248,23 +248,23 @@ mod tests {
 
     #[test]
     fn oldest_script_is_evicted() {
-        let mut known = ScriptCache::default();
-        (0..=SCRIPTS_MAX).for_each(|number| known.add(&number.to_string(), &"return".into(), true));
-        assert_eq!((known.by_sha.len(), known.by_sha.contains_key("0")), (SCRIPTS_MAX, false));
+        let mut cache = ScriptCache::default();
+        (0..=SCRIPTS_MAX).for_each(|number| cache.add(&number.to_string(), &"return".into(), true));
+        assert_eq!((cache.by_sha.len(), cache.by_sha.contains_key("0")), (SCRIPTS_MAX, false));
         let long = Bytes::from(vec![b' '; SOURCE_BYTES_MAX]);
-        (0..100).for_each(|number| known.add(&format!("long {number}"), &long, true));
-        assert_eq!((known.bytes, known.by_rank.len()), (CACHE_BYTES_MAX, CACHE_BYTES_MAX / SOURCE_BYTES_MAX));
+        (0..100).for_each(|number| cache.add(&format!("long {number}"), &long, true));
+        assert_eq!((cache.bytes, cache.by_rank.len()), (CACHE_BYTES_MAX, CACHE_BYTES_MAX / SOURCE_BYTES_MAX));
     }
 
     #[test]
     fn loaded_script_outlives_eval_scripts_and_unused_scripts() {
-        let mut known = ScriptCache::default();
+        let mut cache = ScriptCache::default();
         let source = Bytes::from("return");
-        known.add("loaded", &source, true);
-        (0..2 * SCRIPTS_MAX).for_each(|number| known.add(&format!("evaluated {number}"), &source, false));
+        cache.add("loaded", &source, true);
+        (0..2 * SCRIPTS_MAX).for_each(|number| cache.add(&format!("evaluated {number}"), &source, false));
         for number in 0..2 * SCRIPTS_MAX {
-            assert!(known.touch("loaded", true).is_some(), "it is gone after {number} other loads");
-            known.add(&format!("loaded {number}"), &source, true);
+            assert!(cache.touch("loaded", true).is_some(), "it is gone after {number} other loads");
+            cache.add(&format!("loaded {number}"), &source, true);
         }
     }
 }

@@ -158,16 +158,16 @@ impl<'a> PatternMatcher<'a> {
     }
 
     fn close_capture(&mut self, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, MatchError> {
-        let open = |(place, capture): (usize, &Capture)| match capture {
-            Capture::Open(start) => Some((place, *start)),
+        let open = |(index, capture): (usize, &Capture)| match capture {
+            Capture::Open(start) => Some((index, *start)),
             _ => None,
         };
         let last = self.captures.iter().enumerate().rev().find_map(open);
-        let (place, start) = last.ok_or(MatchError::InvalidPattern("invalid pattern capture"))?;
-        self.captures[place] = Capture::Text(start..at);
+        let (index, start) = last.ok_or(MatchError::InvalidPattern("invalid pattern capture"))?;
+        self.captures[index] = Capture::Text(start..at);
         let found = self.match_at(at, rest, depth + 1)?;
         if found.is_none() {
-            self.captures[place] = Capture::Open(start);
+            self.captures[index] = Capture::Open(start);
         }
         Ok(found)
     }
@@ -189,11 +189,11 @@ impl<'a> PatternMatcher<'a> {
             return Ok(None);
         }
         let mut unclosed = 1;
-        for (place, letter) in self.text.iter().enumerate().skip(at + 1) {
+        for (index, byte) in self.text.iter().enumerate().skip(at + 1) {
             self.spend(1)?;
-            unclosed += if *letter == close { -1 } else { i64::from(*letter == open) };
+            unclosed += if *byte == close { -1 } else { i64::from(*byte == open) };
             if unclosed == 0 {
-                return Ok(Some(place + 1));
+                return Ok(Some(index + 1));
             }
         }
         Ok(None)
@@ -206,8 +206,8 @@ impl<'a> PatternMatcher<'a> {
             return Err(MatchError::InvalidPattern("missing '[' after '%f' in pattern"));
         }
         let (set, rest) = self.split_class(pattern)?;
-        let letter = |at: Option<usize>| at.and_then(|at| self.text.get(at)).copied().unwrap_or(0);
-        Ok((!class_contains(set, letter(at.checked_sub(1))) && class_contains(set, letter(Some(at)))).then_some(rest))
+        let byte = |at: Option<usize>| at.and_then(|at| self.text.get(at)).copied().unwrap_or(0);
+        Ok((!class_contains(set, byte(at.checked_sub(1))) && class_contains(set, byte(Some(at)))).then_some(rest))
     }
 
     /// Splits `pattern` into its leading single-character class and the rest.
@@ -222,7 +222,7 @@ impl<'a> PatternMatcher<'a> {
     }
 
     fn class_matches_at(&mut self, class: &[u8], at: usize) -> Result<bool, MatchError> {
-        self.spend(class.len()).map(|()| self.text.get(at).is_some_and(|letter| class_contains(class, *letter)))
+        self.spend(class.len()).map(|()| self.text.get(at).is_some_and(|byte| class_contains(class, *byte)))
     }
 }
 
@@ -237,24 +237,24 @@ fn set_length(pattern: &[u8]) -> Option<usize> {
     }
 }
 
-fn class_contains(class: &[u8], letter: u8) -> bool {
+fn class_contains(class: &[u8], byte: u8) -> bool {
     match class {
         [b'.'] => true,
-        [b'%', name] => is_in_named_class(*name, letter),
-        [b'[', b'^', members @ .., b']'] => !set_contains(members, letter),
-        [b'[', members @ .., b']'] => set_contains(members, letter),
-        _ => class == [letter],
+        [b'%', name] => is_in_named_class(*name, byte),
+        [b'[', b'^', members @ .., b']'] => !set_contains(members, byte),
+        [b'[', members @ .., b']'] => set_contains(members, byte),
+        _ => class == [byte],
     }
 }
 
-fn set_contains(mut members: &[u8], letter: u8) -> bool {
+fn set_contains(mut members: &[u8], byte: u8) -> bool {
     loop {
         let is_found;
         (is_found, members) = match members {
             [] => return false,
-            [b'%', name, rest @ ..] => (is_in_named_class(*name, letter), rest),
-            [from, b'-', to, rest @ ..] => ((*from..=*to).contains(&letter), rest),
-            [one, rest @ ..] => (*one == letter, rest),
+            [b'%', name, rest @ ..] => (is_in_named_class(*name, byte), rest),
+            [from, b'-', to, rest @ ..] => ((*from..=*to).contains(&byte), rest),
+            [one, rest @ ..] => (*one == byte, rest),
         };
         if is_found {
             return true;
@@ -264,21 +264,21 @@ fn set_contains(mut members: &[u8], letter: u8) -> bool {
 
 /// Returns whether `letter` is in the class `%name`, such as `%a`. An upper-case name negates the class, and any other
 /// byte matches itself.
-fn is_in_named_class(name: u8, letter: u8) -> bool {
-    let is_of = match name.to_ascii_lowercase() {
-        b'a' => letter.is_ascii_alphabetic(),
-        b'c' => letter.is_ascii_control(),
-        b'd' => letter.is_ascii_digit(),
-        b'l' => letter.is_ascii_lowercase(),
-        b'p' => letter.is_ascii_punctuation(),
-        b's' => matches!(letter, b' ' | b'\t'..=b'\r'),
-        b'u' => letter.is_ascii_uppercase(),
-        b'w' => letter.is_ascii_alphanumeric(),
-        b'x' => letter.is_ascii_hexdigit(),
-        b'z' => letter == 0,
-        _ => return name == letter,
+fn is_in_named_class(name: u8, byte: u8) -> bool {
+    let is_member = match name.to_ascii_lowercase() {
+        b'a' => byte.is_ascii_alphabetic(),
+        b'c' => byte.is_ascii_control(),
+        b'd' => byte.is_ascii_digit(),
+        b'l' => byte.is_ascii_lowercase(),
+        b'p' => byte.is_ascii_punctuation(),
+        b's' => matches!(byte, b' ' | b'\t'..=b'\r'),
+        b'u' => byte.is_ascii_uppercase(),
+        b'w' => byte.is_ascii_alphanumeric(),
+        b'x' => byte.is_ascii_hexdigit(),
+        b'z' => byte == 0,
+        _ => return name == byte,
     };
-    is_of != name.is_ascii_uppercase()
+    is_member != name.is_ascii_uppercase()
 }
 
 #[cfg(test)]

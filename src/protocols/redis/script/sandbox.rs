@@ -29,7 +29,7 @@ use crate::{
 
 /// The number of Lua instructions between checks of the budget. It is low because one comparison of long strings can
 /// take a tenth of a second.
-const HOOK_STEPS: u32 = 20;
+const BUDGET_CHECK_INSTRUCTIONS: u32 = 20;
 /// The maximum number of bytes of script-supplied text quoted in an error message or a log line.
 const QUOTED_BYTES_MAX: usize = 256;
 /// The chunk name under which a script appears in Lua's error messages.
@@ -49,8 +49,8 @@ pub struct Script {
 pub(super) fn compile(source: &[u8], budget: &ScriptBudget) -> Result<(), String> {
     let compiled = new_state(StdLib::NONE, budget).and_then(|lua| load_function(&lua, source).map(drop));
     compiled.map_err(|error| {
-        let why = if let mlua::Error::SyntaxError { message, .. } = error { message } else { error.to_string() };
-        format!("ERR Error compiling script (new function): {}", printable_prefix(why.as_bytes(), QUOTED_BYTES_MAX))
+        let reason = if let mlua::Error::SyntaxError { message, .. } = error { message } else { error.to_string() };
+        format!("ERR Error compiling script (new function): {}", printable_prefix(reason.as_bytes(), QUOTED_BYTES_MAX))
     })
 }
 
@@ -62,8 +62,8 @@ pub fn run(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) -> 
         budget.abort_out_of_memory();
     }
     let result = budget.abort_reason().map_or_else(|| result.map_err(|error| error.to_string()), Err);
-    result.map_err(|why| {
-        Error::invalid(format!("nothing is done: {}", printable_prefix(why.as_bytes(), 2 * QUOTED_BYTES_MAX)))
+    result.map_err(|reason| {
+        Error::invalid(format!("nothing is done: {}", printable_prefix(reason.as_bytes(), 2 * QUOTED_BYTES_MAX)))
     })
 }
 
@@ -80,7 +80,7 @@ fn load_function(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
 
 fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) -> mlua::Result<Reply> {
     let lua = new_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH, budget)?;
-    let mut replier = ReplyBuilder { budget, bytes_left: draft.limits.body_bytes_max };
+    let mut reply_builder = ReplyBuilder { budget, bytes_left: draft.limits.body_bytes_max };
     let commands = RefCell::new(CommandRunner { script, declared_keys: script.keys.iter().collect(), draft, budget });
     let host = host(&lua, script, budget)?;
     let (is_done, result): (bool, Value) = lua.scope(|scope| {
@@ -89,19 +89,19 @@ fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) ->
         host.raw_set("command", scope.create_function(command)?)?;
         let runner: Function = lua.load(include_str!("prelude.lua")).set_name("=library").call(&host)?;
         let counted = budget.clone();
-        let count = move |_: &Lua, _: &mlua::debug::Debug| counted.spend(HOOK_STEPS.into()).map(|()| VmState::Continue);
-        lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_STEPS), count)?;
+        let count = move |_: &Lua, _: &mlua::debug::Debug| counted.spend(BUDGET_CHECK_INSTRUCTIONS.into()).map(|()| VmState::Continue);
+        lua.set_hook(HookTriggers::new().every_nth_instruction(BUDGET_CHECK_INSTRUCTIONS), count)?;
         runner.call(load_function(&lua, &script.source)?)
     })?;
-    // Check the time limit once more after the script has ended. The Lua hook checks it only every `HOOK_STEPS`
+    // Check the time limit once more after the script has ended. The Lua hook checks it only every `BUDGET_CHECK_INSTRUCTIONS`
     // instructions, so never for a very short script, and a transaction may have thousands of short scripts.
     budget.spend(0)?;
-    let (false, Value::Table(error)) = (is_done, &result) else { return replier.reply(&result, 0) };
-    let why = replier.string_field(error, "err")?.unwrap_or_else(|| "ERR unknown error".into());
-    let in_text = || why.split_once("user_script:")?.1.split_once(':')?.0.parse().ok();
+    let (false, Value::Table(error)) = (is_done, &result) else { return reply_builder.reply(&result, 0) };
+    let reason = reply_builder.string_field(error, "err")?.unwrap_or_else(|| "ERR unknown error".into());
+    let in_text = || reason.split_once("user_script:")?.1.split_once(':')?.0.parse().ok();
     let line = error.raw_get::<u32>("line").ok().or_else(in_text);
-    let place = line.map(|line| format!(", on {CHUNK_NAME}:{line}.")).unwrap_or_default();
-    Ok(Reply::Error(format!("{why} script: {}{place}", script.sha)))
+    let location = line.map(|line| format!(", on {CHUNK_NAME}:{line}.")).unwrap_or_default();
+    Ok(Reply::Error(format!("{reason} script: {}{location}", script.sha)))
 }
 
 /// Builds the table of Rust functions that `prelude.lua` calls to implement a script's libraries. An `Err` from one of
@@ -179,12 +179,12 @@ fn search(
 ) -> mlua::Result<MultiValue> {
     let text = text.as_bytes();
     let pattern = pattern.as_bytes();
-    let pay = |steps| budget.spend(steps).is_ok();
-    let mut search = PatternMatcher::new(&text, &pay);
+    let charge = |steps| budget.spend(steps).is_ok();
+    let mut search = PatternMatcher::new(&text, &charge);
     let from = from.min(text.len());
     let found = match (&mode.as_bytes()[..], &pattern[..]) {
         (b"plain", wanted) => search.find_plain(wanted, from),
-        (b"find", wanted) if !wanted.iter().any(|letter| b"^$*+?.([%-".contains(letter)) => {
+        (b"find", wanted) if !wanted.iter().any(|byte| b"^$*+?.([%-".contains(byte)) => {
             search.find_plain(wanted, from)
         }
         (b"find" | b"first", [b'^', pattern @ ..]) => search.find(pattern, from, true),
@@ -193,7 +193,7 @@ fn search(
     budget.spend(search.uncharged_steps)?;
     let range = match found {
         Ok(Some(range)) => range,
-        Err(MatchError::InvalidPattern(why)) => return (false, why).into_lua_multi(lua),
+        Err(MatchError::InvalidPattern(reason)) => return (false, reason).into_lua_multi(lua),
         Err(MatchError::TooDeep) => return Err(budget.abort("pattern too complex".into())),
         Ok(None) | Err(MatchError::OutOfSteps) => return (true, Value::Nil).into_lua_multi(lua),
     };
@@ -211,12 +211,12 @@ fn search(
 fn quote(lua: &Lua, budget: &ScriptBudget, text: LuaString) -> mlua::Result<(bool, LuaString)> {
     budget.spend(text.as_bytes().len() as u64)?;
     let mut quoted = vec![b'"'];
-    for letter in text.as_bytes().iter().copied() {
-        match letter {
-            b'"' | b'\\' | b'/' => quoted.extend([b'\\', letter]),
-            8..=10 | 12 | 13 => quoted.extend([b'\\', b"btn fr"[usize::from(letter - 8)]]),
-            ..32 | 127 => quoted.extend(format!("\\u{letter:04x}").bytes()),
-            _ => quoted.push(letter),
+    for byte in text.as_bytes().iter().copied() {
+        match byte {
+            b'"' | b'\\' | b'/' => quoted.extend([b'\\', byte]),
+            8..=10 | 12 | 13 => quoted.extend([b'\\', b"btn fr"[usize::from(byte - 8)]]),
+            ..32 | 127 => quoted.extend(format!("\\u{byte:04x}").bytes()),
+            _ => quoted.push(byte),
         }
         if quoted.len() + lua.used_memory() > budget.memory_max {
             return Err(budget.abort_out_of_memory());
@@ -239,17 +239,17 @@ impl CommandRunner<'_> {
     /// transaction. A script written for Redis does not expect those errors, and would otherwise be left half applied.
     fn run(&mut self, words: &Table, must_be_known: bool) -> mlua::Result<Reply> {
         let request = self.build_request(words)?;
-        let error = |why: &str| Ok(Reply::Error(why.into()));
+        let error = |reason: &str| Ok(Reply::Error(reason.into()));
         let reply = match parse(&request, self.draft.clock.unix_millis) {
             Ok(Command::OnKeys(_, command)) => self.run_key_command(&command),
-            Ok(Command::Invalid(why)) => error(&why),
+            Ok(Command::Invalid(reason)) => error(&reason),
             Ok(Command::Other(name, args)) => {
                 match server::stateless_reply(name, &args, Duration::from_millis(self.draft.clock.unix_millis)) {
                     Some(reply) => Ok(reply),
                     None if must_be_known => {
                         let command = printable_prefix(&request[0], QUOTED_BYTES_MAX);
-                        let why = unsupported_type_hint(&request[0]).map(|why| format!(" {why}")).unwrap_or_default();
-                        Err(self.budget.abort(format!("scripts have no command '{command}'{why}")))
+                        let reason = unsupported_type_hint(&request[0]).map(|reason| format!(" {reason}")).unwrap_or_default();
+                        Err(self.budget.abort(format!("scripts have no command '{command}'{reason}")))
                     }
                     None if name == CommandName::Unknown => error("ERR Unknown Redis command called from script"),
                     None => error("ERR This Redis command is not allowed from script"),
@@ -257,7 +257,7 @@ impl CommandRunner<'_> {
             }
             Err(_) => error("ERR Wrong number of args calling Redis command from script"),
         }?;
-        if must_be_known && matches!(&reply, Reply::Error(why) if why == NO_DATABASE_ERROR) {
+        if must_be_known && matches!(&reply, Reply::Error(reason) if reason == NO_DATABASE_ERROR) {
             return Err(self.budget.abort("the script uses a database other than 0".into()));
         }
         Ok(reply)
