@@ -54,7 +54,7 @@ impl Prophet {
             AdminRequest::RemoveStore(store) => self.check_removal(store).map(|()| Some((store, StoreState::Removed))),
             AdminRequest::GiveUp(store) if self.is_store_gone(store) => Ok(None),
             AdminRequest::GiveUp(store) => self.check_give_up(store).map(|()| Some((store, StoreState::Lost))),
-            AdminRequest::RemoveMember(_) => unreachable!("it was handled above"),
+            AdminRequest::RemoveMember(_) => unreachable!("RemoveMember is handled above"),
         };
         match result {
             Ok(None) => Some(ProphetReply::Accepted),
@@ -221,7 +221,7 @@ impl Prophet {
     fn add_replica(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, String> {
         self.known_store_state(store)?;
         let heartbeat = self.last_heartbeat(shard)?;
-        let cluster = self.scheduling_view().ok_or("Prophet has no data yet")?;
+        let cluster = self.scheduling_view().ok_or("Prophet has no metadata yet")?;
         if let Some(reason) = cluster.placement_blocker(&heartbeat.route.shard, store) {
             return Err(format!("{store} takes no replica of {shard}: {reason}"));
         }
@@ -262,7 +262,7 @@ impl Prophet {
             state @ (StoreState::Lost | StoreState::Removed) => return Err(format!("{store} is {}", state.name())),
             StoreState::Up | StoreState::Down => {}
         }
-        let cluster = self.scheduling_view().ok_or("Prophet has no data yet")?;
+        let cluster = self.scheduling_view().ok_or("Prophet has no metadata yet")?;
         let remaining = cluster.usable_stores().filter(|other| *other != store).count();
         let wanted = cluster.settings.max_replicas;
         if remaining < wanted {
@@ -358,7 +358,7 @@ impl Prophet {
         for (replica, silent) in &heartbeat.down {
             lines.push(format!("{replica} has been silent for {silent:.1?}"));
         }
-        let cluster = self.scheduling_view().ok_or("Prophet has no data yet")?;
+        let cluster = self.scheduling_view().ok_or("Prophet has no metadata yet")?;
         if !self.has_enough_heartbeats() {
             lines.push("Prophet's leader is new and waits for heartbeats".into());
         }

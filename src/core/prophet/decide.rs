@@ -203,7 +203,7 @@ impl Prophet {
         steps.extend(peer(draft.transfer_to).map(ShardStep::TransferLeader));
         steps.extend(peer(draft.remove).map(ShardStep::Remove));
         if steps.is_empty() {
-            return Err("nothing is to be done".into());
+            return Err("the operator would have no steps".into());
         }
         let conf_ver = known.epoch.conf_ver;
         let created_at = self.now;

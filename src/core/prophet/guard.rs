@@ -86,7 +86,7 @@ impl Prophet {
     /// Rejects the removal of a store that may still have a replica, or whose node Prophet needs for its own quorum.
     /// Removal is permanent, and makes the store's node exit.
     pub(super) fn check_store_removal(&self, store: StoreId) -> Result<(), String> {
-        let meta = self.meta().ok_or("Prophet has no data yet")?;
+        let meta = self.meta().ok_or("Prophet has no metadata yet")?;
         let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
         let replicas = known.max(self.leader.view().load(store).replicas);
         if replicas > 0 {

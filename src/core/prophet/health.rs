@@ -13,7 +13,7 @@ use crate::{
 
 impl Prophet {
     pub(super) fn health_view(&self) -> ProphetHealthView {
-        let meta = self.meta().expect("checked by request");
+        let meta = self.meta().expect("a leader that serves requests has metadata");
         ProphetHealthView {
             routes: self.routes(),
             stores: self.stores(),

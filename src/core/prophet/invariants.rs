@@ -7,17 +7,17 @@ impl Prophet {
     pub(super) fn assert_invariants(&self) {
         let Some(meta) = self.meta() else { return };
         let has_admin = meta.users().iter().any(|user| user.role == Role::Admin);
-        assert!(has_admin || meta.users().is_empty(), "there are users, and none is an administrator");
+        assert!(has_admin || meta.users().is_empty(), "users exist, but none is an administrator");
         if !self.leader.is_leader() {
             return;
         }
         let leader = self.leader.get();
-        assert!(self.group.is_leader(), "the state of a leader is left from an earlier leadership");
+        assert!(self.group.is_leader(), "leader state exists although this member is not the leader");
         let ids = leader.reserved_ids();
-        assert!(ids.end <= meta.next_id(), "ids {ids:?} do not come from the counter at {}", meta.next_id());
+        assert!(ids.end <= meta.next_id(), "reserved ids {ids:?} exceed the id counter {}", meta.next_id());
         let shard = meta.shards().last_key_value().map_or(0, |(shard, _)| shard.0);
         let store = meta.stores().last_key_value().map_or(0, |(store, _)| store.0);
-        assert!(ids.is_empty() || ids.start > shard.max(store), "the ids {ids:?} were given before: {shard}, {store}");
+        assert!(ids.is_empty() || ids.start > shard.max(store), "reserved ids {ids:?} are not above the last shard id {shard} and store id {store}");
         self.leader.view().assert_invariants();
     }
 }

@@ -13,7 +13,7 @@ pub(super) struct LeaderSlot(Option<LeaderState>);
 
 impl LeaderSlot {
     pub fn begin(&mut self, leader: LeaderState) {
-        assert!(self.0.is_none(), "a leadership ends before the next one begins");
+        assert!(self.0.is_none(), "leader state of an earlier term was not cleared");
         self.0 = Some(leader);
     }
 
@@ -34,11 +34,11 @@ impl LeaderSlot {
     /// Returns the leader state, and panics on a follower. Request handlers and schedulers can call this safely,
     /// because they run only on the leader.
     pub fn get(&self) -> &LeaderState {
-        self.0.as_ref().expect("only the leader decides")
+        self.0.as_ref().expect("leader state accessed on a follower")
     }
 
     pub fn get_mut(&mut self) -> &mut LeaderState {
-        self.0.as_mut().expect("only the leader decides")
+        self.0.as_mut().expect("leader state accessed on a follower")
     }
 
     pub fn view(&self) -> &ClusterView {

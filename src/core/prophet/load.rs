@@ -62,7 +62,7 @@ impl Prophet {
             probe!(SplitsAndMerges, "Prophet orders a split by load");
             let rate = self.leader.view().traffic.busy_rates.get(&order.shard).copied().unwrap_or_default();
             self.record_decision(format!(
-                "{} is split: it takes {rate:.0} requests a second, which is most",
+                "{} is split by load: it receives {rate:.0} requests a second",
                 order.shard
             ));
             self.leader.view_mut().traffic.split_candidates.remove(&order.shard);

@@ -63,7 +63,7 @@ impl Prophet {
         match self.check_node_access(meta, member.node) {
             JoinDecision::Allowed => {}
             JoinDecision::RetryLater => {
-                return Some(JoinReply::RetryLater("the cluster may be getting its first user".into()));
+                return Some(JoinReply::RetryLater("the cluster may be adding its first user".into()));
             }
             JoinDecision::Refused(reason) => return Some(JoinReply::Refused(reason)),
         }
@@ -79,7 +79,7 @@ impl Prophet {
             )));
         }
         let is_full = members.len() >= MEMBERS_MAX;
-        is_full.then(|| JoinReply::Refused(format!("Prophet has {MEMBERS_MAX} members, and takes no more")))
+        is_full.then(|| JoinReply::Refused(format!("Prophet has {MEMBERS_MAX} members, which is the maximum")))
     }
 
     fn propose_member(&mut self, ticket: Ticket, member: MemberInfo) -> Result<(), String> {

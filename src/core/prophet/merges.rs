@@ -60,7 +60,9 @@ impl Prophet {
         }
         let is_new = !meta.shards().contains_key(&shard.id);
         let is_merged = is_new && self.is_absorbed(shard);
-        merged.extend(is_merged.then(|| (shard.id, shard.range.start.clone())));
+        if is_merged {
+            merged.push((shard.id, shard.range.start.clone()));
+        }
         is_merged
     }
 
@@ -138,7 +140,7 @@ impl Prophet {
     /// Checks whether an administrator may merge the shard that starts at `key` into its left neighbour. The shard's
     /// leader enforces the limit on the shard's own size.
     pub(super) fn check_merge(&self, key: &[u8]) -> ProphetReply {
-        let meta = self.meta().expect("checked by request");
+        let meta = self.meta().expect("a leader that serves requests has metadata");
         let Some(right) = meta.shard_of(key).filter(|_| self.has_enough_heartbeats()) else {
             return ProphetReply::RetryLater("Prophet waits for the heartbeats of shards".into());
         };

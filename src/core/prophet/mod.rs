@@ -418,7 +418,7 @@ impl Prophet {
                         ProphetReply::Accepted
                     }
                     Outcome::Applied(Reply::Refused(reason)) => ProphetReply::Refused(reason),
-                    Outcome::Applied(_) => ProphetReply::Refused("the store's state has changed meanwhile".into()),
+                    Outcome::Applied(_) => ProphetReply::Refused("the store's state was changed concurrently".into()),
                     Outcome::Refused(reason) => ProphetReply::RetryLater(reason.to_string()),
                     Outcome::Unknown => ProphetReply::Unknown("Prophet's leadership changed meanwhile".into()),
                 };
@@ -489,7 +489,7 @@ impl Prophet {
         match (outcome, self.meta()) {
             (Outcome::Applied(Reply::Member { .. }), Some(meta)) => match meta.member_of(member.node) {
                 Some(member) => self.joined_reply(meta, member.id),
-                None => JoinReply::RetryLater("another membership change came first".into()),
+                None => JoinReply::RetryLater("a concurrent membership change was applied first".into()),
             },
             _ => JoinReply::RetryLater("leadership changed meanwhile".into()),
         }

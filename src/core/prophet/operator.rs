@@ -232,7 +232,7 @@ impl Operators {
 
     /// Starts an operator, replacing any running operator of the same shard.
     pub fn start(&mut self, shard: ShardId, operator: Operator, now: Instant) {
-        assert!(!operator.steps.is_empty(), "an operator does something");
+        assert!(!operator.steps.is_empty(), "an operator must have at least one step");
         self.end(shard, OperatorOutcome::Replaced, None, now);
         self.by_store.add(shard, operator.stores());
         *self.counts.entry(operator.kind).or_default() += 1;

@@ -29,7 +29,7 @@ impl Prophet {
         node: NodeToken,
         request: &ProphetRequest,
     ) -> Option<ProphetReply> {
-        let meta = self.meta().expect("checked by request");
+        let meta = self.meta().expect("a leader that serves requests has metadata");
         let query = match *request {
             ProphetRequest::Users { known } if known == Some(User::hash_all(meta.users())) => {
                 return Some(ProphetReply::Users(None));
@@ -50,14 +50,14 @@ impl Prophet {
 
     /// Builds the response to a read of users or settings, after a quorum has confirmed the leadership.
     pub(super) fn policy_reply(&mut self, query: PolicyQuery) -> ProphetReply {
-        let meta = self.meta().expect("a leader has data");
+        let meta = self.meta().expect("a leader has metadata");
         let reply = match query {
             PolicyQuery::Settings => return ProphetReply::Settings(Box::new(meta.settings().clone())),
             PolicyQuery::Users => ProphetReply::Users(Some(meta.users().to_vec())),
             // Send no policy to an unknown store. If that store was absent while Prophet recovered from a quorum loss,
             // its cached users may be newer than Prophet's, and must not be overwritten.
             PolicyQuery::Policy(node) if meta.store_of(node).is_none_or(|store| store.state.is_gone()) => {
-                return ProphetReply::Refused("this data folder has no store in use".into());
+                return ProphetReply::Refused("this data directory has no active store".into());
             }
             PolicyQuery::Policy(_) => ProphetReply::Policy(Some(Box::new(meta.policy()))),
         };

@@ -48,7 +48,7 @@ impl Prophet {
                 member.name
             )));
         }
-        let reason = format!("{} is to leave Prophet: an administrator asked for it", member.name);
+        let reason = format!("removing {} from Prophet: an administrator asked for it", member.name);
         self.propose_removal(Some(ticket), member, reason).err().map(ProphetReply::RetryLater)
     }
 
@@ -67,10 +67,10 @@ impl Prophet {
                 known.name
             ));
         }
-        let reason = format!("{} is to leave Prophet: it comes back with a new data folder", known.name);
+        let reason = format!("removing {} from Prophet: it has returned with a new data directory", known.name);
         probe!(Membership, "a new data folder takes the place of a member of Prophet");
         let removed = self.propose_removal(None, known.clone(), reason);
-        JoinReply::RetryLater(removed.err().unwrap_or_else(|| "the lost replica is removed first".into()))
+        JoinReply::RetryLater(removed.err().unwrap_or_else(|| "the old member with this name is being removed".into()))
     }
 
     /// Handles a notice from another member that `replica` was removed. A leader ignores the notice, because a member
@@ -106,7 +106,7 @@ impl Prophet {
         let may_return = ticket.is_none();
         let command = if may_return { Command::ReplaceMember(member.id) } else { Command::RemoveMember(member.id) };
         if !self.propose(PendingRequest::RemoveMember(ticket, member), &command) {
-            return Err("Prophet takes no change of its members just now".into());
+            return Err("Prophet cannot accept a membership change right now".into());
         }
         self.record_decision(reason);
         Ok(())
@@ -119,7 +119,7 @@ impl Prophet {
                 self.notify_removed(member.peer_address, member.id);
                 ProphetReply::Accepted
             }
-            Outcome::Applied(_) => ProphetReply::Refused(format!("{} is no member, or the only one", member.name)),
+            Outcome::Applied(_) => ProphetReply::Refused(format!("{} is not a member of Prophet, or is its only voter", member.name)),
             Outcome::Refused(reason) => ProphetReply::RetryLater(reason.to_string()),
             Outcome::Unknown => ProphetReply::Unknown("Prophet's leadership changed meanwhile".into()),
         }

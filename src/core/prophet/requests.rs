@@ -109,7 +109,7 @@ impl Prophet {
             | ProphetRequest::ContinueAlone(_)
             | ProphetRequest::Health
             | ProphetRequest::CatchUpAndContinueAlone { .. }
-            | ProphetRequest::Knowledge => unreachable!("any member answers these"),
+            | ProphetRequest::Knowledge => unreachable!("handle_request serves these requests on any member"),
         })
     }
 
@@ -136,14 +136,14 @@ impl Prophet {
     /// retry.
     pub(super) fn propose_or_reply_retry(&mut self, request: PendingRequest, command: &Command) -> Option<ProphetReply> {
         let is_accepted = self.propose(request, command);
-        (!is_accepted).then(|| ProphetReply::RetryLater("Prophet takes no proposals just now".into()))
+        (!is_accepted).then(|| ProphetReply::RetryLater("Prophet cannot accept proposals right now".into()))
     }
 
     /// Registers a new store. Returns `None` if the response is deferred until the proposal completes.
     fn register(&mut self, ticket: Ticket, node: NodeToken, info: StoreInfo) -> Option<ProphetReply> {
-        let meta = self.meta().expect("checked by request");
+        let meta = self.meta().expect("a leader that serves requests has metadata");
         if info.node != node {
-            return Some(ProphetReply::Refused("a store registers for another data folder".into()));
+            return Some(ProphetReply::Refused("the store's data directory differs from that of the connection".into()));
         }
         if let Some(known) = meta.store_of(node) {
             let cluster = meta.cluster();
@@ -161,10 +161,10 @@ impl Prophet {
             probe!(Prophet, "a new store registers at the address of an old one");
             // A duplicate address is not an error: the node at this address lost its data directory, and is returning
             // as a new store.
-            log::warn!(old = known.full_name(), address = known.raft_address, "a new data folder at a known address");
+            log::warn!(old = known.full_name(), address = known.raft_address, "a new store is registering at the address of an existing store");
         }
         if meta.stores().values().filter(|store| !store.state.is_gone()).count() >= STORES_MAX {
-            return Some(ProphetReply::Refused(format!("the cluster has {STORES_MAX} stores, and takes no more")));
+            return Some(ProphetReply::Refused(format!("the cluster has {STORES_MAX} stores, which is the maximum")));
         }
         let Some(state) = self.initial_store_state(&info) else {
             // `NotLeader` makes the node retry.
@@ -245,7 +245,7 @@ impl Prophet {
                 info.id, info.incarnation
             ));
         }
-        let version = self.meta().expect("checked by request").version();
+        let version = self.meta().expect("a leader that serves requests has metadata").version();
         match known.state {
             StoreState::Removed => return ProphetReply::store_removed(info.id),
             StoreState::Lost => return ProphetReply::Refused(lost_store_message(&info)),
@@ -270,7 +270,7 @@ impl Prophet {
             // replaced without delay.
             self.next_patrol = self.now;
         }
-        self.leader.view_mut().stores.get_mut(&id).expect("it was heard just now").orphaned_ranges = orphaned_ranges;
+        self.leader.view_mut().stores.get_mut(&id).expect("the heartbeat was recorded above").orphaned_ranges = orphaned_ranges;
         if has_changed {
             self.propose(PendingRequest::Internal, &Command::PutStores(vec![info]));
         }
@@ -347,7 +347,7 @@ impl Prophet {
         let wanted = u64::from(replicas) + 1;
         if replicas == 0 || replicas > SPLIT_REPLICAS_MAX {
             return ProphetReply::Refused(format!(
-                "{shard} has {replicas} replicas; 1 to {SPLIT_REPLICAS_MAX} are valid"
+                "{shard} has {replicas} replicas, but a split needs between 1 and {SPLIT_REPLICAS_MAX}"
             ));
         }
         let Some(first) = self.leader.get_mut().allocate_ids(wanted) else {
@@ -361,7 +361,7 @@ impl Prophet {
     }
 
     fn settings(&self) -> Box<ClusterSettings> {
-        Box::new(self.meta().expect("checked by request").settings().clone())
+        Box::new(self.meta().expect("a leader that serves requests has metadata").settings().clone())
     }
 
     fn members(&self) -> Vec<crate::wire::MemberInfo> {
@@ -382,7 +382,7 @@ impl Prophet {
     }
 
     pub(super) fn routes(&self) -> Vec<ShardRoute> {
-        let meta = self.meta().expect("checked by request");
+        let meta = self.meta().expect("a leader that serves requests has metadata");
         // Hide leaders on dead stores, which cannot report that they have lost the leadership.
         let is_alive = |leader: &Peer| self.leader.view().is_alive(leader.store, self.now);
         let routes = meta.shards().values().map(|shard| match self.leader.view().shards.get(&shard.id) {
@@ -395,7 +395,7 @@ impl Prophet {
     }
 
     fn cluster_reply(&self) -> ProphetReply {
-        let meta = self.meta().expect("checked by request");
+        let meta = self.meta().expect("a leader that serves requests has metadata");
         ProphetReply::Cluster {
             cluster: meta.cluster(),
             routes: self.routes(),

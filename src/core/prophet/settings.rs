@@ -34,7 +34,7 @@ impl Prophet {
             let reason = format!("Prophet's leader is new and waits for a heartbeat of {store}");
             return Some(ProphetReply::RetryLater(reason));
         }
-        self.record_decision(format!("{key} is to be {value}: an administrator asked for it"));
+        self.record_decision(format!("setting {key} to {value}: an administrator asked for it"));
         self.propose_for_admin(ticket, &Command::SetSetting { key, value: proposed })
     }
 

@@ -230,7 +230,7 @@ mod tests {
         assert!(slow(&[FAST, FAST, (Avoided, 1, 300)]).is_empty());
         assert!(slow(&[FAST, FAST, (SetByPreferLeaders, 1, 30)]).is_empty());
         assert_eq!(slow(&[FAST, FAST, (SetByPreferLeaders, 1, 300)]), [2]);
-        assert!(slow(&[(Neutral, 1, 30), (Avoided, 1, 1), (Avoided, 1, 1)]).is_empty(), "the avoided ones are away");
+        assert!(slow(&[(Neutral, 1, 30), (Avoided, 1, 1), (Avoided, 1, 1)]).is_empty(), "the avoided stores share a remote site");
         assert!(slow(&[(Neutral, 1, 30), (Neutral, 0, 0), (Avoided, 1, 30)]).is_empty(), "the near peer is down");
         assert_eq!(slow(&[FAST, FAST, (Avoided, 200, 30)]), [2], "its disk still counts");
     }

@@ -62,7 +62,9 @@ impl Prophet {
             let retention = self.store_discovery_time() * 2;
             self.heartbeat_senders.stores.retain(|_, (_, at)| now.since(*at) <= retention);
             let is_full = self.heartbeat_senders.stores.len() >= STORES_MAX;
-            self.heartbeat_senders.stores.extend((!is_full).then_some((info.id, (info, now))));
+            if !is_full {
+                self.heartbeat_senders.stores.insert(info.id, (info, now));
+            }
         }
     }
 
@@ -79,7 +81,7 @@ impl Prophet {
         if self.group.leadership().0.is_none() {
             if self.now.since(self.heartbeat_senders.started_at) < self.store_discovery_time() {
                 return ProphetReply::RetryLater(format!(
-                    "{} has just started, and waits for the stores to call",
+                    "{} has just started, and is waiting for store heartbeats",
                     own.name
                 ));
             }
@@ -113,7 +115,7 @@ impl Prophet {
         knowledge: Box<ClusterKnowledge>,
     ) -> Option<ProphetReply> {
         if self.survivor.is_some() || !self.group.leadership().0.is_none() {
-            return Some(ProphetReply::RetryLater("it has a leader, or goes on alone already".into()));
+            return Some(ProphetReply::RetryLater("this member has a leader, or is already rebuilding Prophet".into()));
         }
         let members = self.meta().map(|meta| meta.members()).unwrap_or_default();
         let voters = || members.iter().filter(|member| member.voter);
@@ -123,7 +125,7 @@ impl Prophet {
         let is_lost = |member: &MemberInfo| lost.contains(&member.name) && newest.is_none_or(|id| member.id <= id);
         let has_quorum = 2 * voters().filter(|member| !is_lost(member)).count() > voters().count();
         if has_quorum || !members.iter().any(|member| member.id == self.group.replica()) {
-            return Some(ProphetReply::RetryLater("it knows more members that are left, or has no data".into()));
+            return Some(ProphetReply::RetryLater("this member knows of a surviving quorum, or has no metadata".into()));
         }
         self.group.leave_and_commit_all();
         self.survivor = Some(SoleMemberRecovery::Recovering(ticket, knowledge));
@@ -160,7 +162,7 @@ impl Prophet {
         let rng = self.rng.fork();
         self.group = Group::open(ShardId::METADATA, self.incarnation, config, rng, self.ticks, view)?;
         self.group.campaign_if_sole_voter();
-        log::warn!("this node goes on as the only member of Prophet");
+        log::warn!("rebuilt Prophet's group with this node as its only member");
         if let Some(ticket) = ticket {
             self.next_ready.send_before_commit.push(Send::Reply { ticket, reply: ProphetReply::Accepted });
         }
@@ -183,7 +185,7 @@ impl Prophet {
                 machine.begin_restore(&plan, batch)?;
                 (plan.survivor, None)
             }
-            SoleMemberRecovery::GroupWritten(_) => unreachable!("this turn has opened the new group"),
+            SoleMemberRecovery::GroupWritten(_) => unreachable!("the new group was opened earlier in this ready cycle"),
         };
         machine.become_sole_member(&own, batch)?;
         probe!(Recovery, "a member of Prophet goes on alone after the majority is lost");

@@ -290,7 +290,7 @@ impl ClusterView {
         debug_assert_eq!(
             self.total.replicas,
             self.by_replica_store.len(),
-            "the loads count replicas that no heartbeat names"
+            "store loads do not match the replicas in shard heartbeats"
         );
     }
 

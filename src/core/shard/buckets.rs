@@ -123,7 +123,7 @@ impl KvMachine {
         probe!(Retries, "a busy key spills an id into a bucket");
         let stored = RowSummary::with_stats(stats, row.content.as_ref());
         self.replace_row(key.clone(), stored, &row, ChangeCause::Write { id: None, is_done: false }, batch);
-        (key, row.next_expiry(self.outage_millis()).expect("it remembers a write"))
+        (key, row.next_expiry(self.outage_millis()).expect("the bucket holds a write id, which expires"))
     }
 
     fn should_spill(&self, id: WriteId, writes: &RecentWrites) -> bool {

@@ -30,7 +30,7 @@ impl KvMachine {
 
     /// Deletes the row of `key` without reading it, including its lock and write ids.
     pub(super) fn discard_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
-        log::warn!(shard = %self.shard.id, key = abbreviate_key(key), "a key is deleted, since no replica can read its value");
+        log::warn!(shard = %self.shard.id, key = abbreviate_key(key), "deleting a key whose value is corrupt on all replicas");
         self.revision += 1;
         // Use a placeholder for the old value, because watchers are notified of a deletion only if there was one.
         let old = VersionedValue { version: self.revision - 1, expiry: None, value: Bytes::new() };

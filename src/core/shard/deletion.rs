@@ -133,7 +133,7 @@ impl KvMachine {
         }
         rows.into_iter().try_for_each(|(key, row)| self.sweep_row(key.into(), row, batch))?;
         let deleted = &mut self.range_state_mut().tombstones;
-        let last = deleted.pop().expect("looked at just now");
+        let last = deleted.pop().expect("checked above");
         deleted.extend(next.map(|start| RangeTombstone { range: KeyRange { start, ..last.range }, ..last }));
         Ok(())
     }

@@ -159,7 +159,7 @@ impl<'a> ShardView<'a> {
 
     /// Returns the shard, epoch and applied index for a read trace. `machine` must come from [`Self::machine_serving`].
     fn as_of(&self, machine: &KvMachine) -> ReadPosition {
-        let applied = self.applied().expect("the machine was read with this index");
+        let applied = self.applied().expect("the state machine is already loaded");
         ReadPosition { shard: self.shard, epoch: machine.shard().epoch, applied }
     }
 
@@ -292,7 +292,7 @@ impl<'a> ShardView<'a> {
             let key = Bytes::from(key);
             let is_in_order =
                 last.as_ref().map_or_else(|| range.contains(&key), |last| order.compare(last, &key).is_lt());
-            assert!(is_in_order && own.contains(&key), "{}: a scan finds a key out of its order or range", self.shard);
+            assert!(is_in_order && own.contains(&key), "{}: scan returned a key out of order or outside the shard's range", self.shard);
             gaps.record_row(&key, row.content.is_none() && row.lock.is_none());
             let guarded = GuardedRow::new(machine, &key, row);
             let row = &guarded.row;

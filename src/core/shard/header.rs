@@ -42,7 +42,7 @@ impl RowHeader {
                     }
                     Err(_) => {
                         probe!(Writes, "a long value is read for the rest of its head");
-                        read_whole_row()?.expect("the same state has shown the row")
+                        read_whole_row()?.expect("the row's preview came from the same state")
                     }
                 }
             }

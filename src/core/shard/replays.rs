@@ -89,7 +89,7 @@ impl ReplayTable {
         let ([start, end], mut table) = (bounds(shard, first, last), ReplayTable::default());
         for row in batch.scan(Table::Meta, &start, &end)? {
             let (key, row) = row?;
-            let corrupt = |_| EngineError::CorruptRow(format!("the key of a replay has {} bytes", key.len()));
+            let corrupt = |_| EngineError::CorruptRow(format!("the key of a stored transaction result has an invalid length of {} bytes", key.len()));
             table.0.insert(key[PREFIX.len() + 8..].try_into().map_err(corrupt)?, decode(&row)?);
         }
         Ok(table)
@@ -217,7 +217,7 @@ impl ReplaySummary {
             return Ok(());
         }
         Err(EngineError::CorruptRow(format!(
-            "the results of transactions in {shard} are not those that it has counted"
+            "the stored transaction results of {shard} do not match their checksum"
         )))
     }
 
@@ -237,7 +237,7 @@ impl ReplaySummary {
             }
         }
         self.pruned_at = time;
-        assert!(self.bytes <= BYTES_MAX.get(), "pruning has left {} bytes of results", self.bytes);
+        assert!(self.bytes <= BYTES_MAX.get(), "transaction results still take {} bytes after pruning", self.bytes);
         Ok(())
     }
 

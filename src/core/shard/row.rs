@@ -119,7 +119,7 @@ impl Row {
         let value = self.content.as_ref().map_or(&[][..], |content| &content.value);
         let header = (kind, version_and_expiry, &self.writes, extra_fields);
         let mut bytes = Vec::with_capacity(encoded_bytes(&header) + value.len());
-        postcard::serialize_with_flavor(&header, &mut bytes).expect("a vector grows");
+        postcard::serialize_with_flavor(&header, &mut bytes).expect("writing to a Vec cannot fail");
         bytes.extend_from_slice(value);
         bytes.into()
     }
@@ -154,7 +154,7 @@ pub(super) fn extract_value(row: &Bytes, header_bytes: usize) -> Bytes {
 }
 
 fn put_varint(buffer: &mut [u8], number: u64) -> usize {
-    postcard::to_slice(&number, buffer).expect("the head has space for any number").len()
+    postcard::to_slice(&number, buffer).expect("the header buffer fits any varint").len()
 }
 
 /// Returns the length of the value in an encoded row, or zero if the row is corrupt.
@@ -179,7 +179,7 @@ fn split_header(row: &[u8]) -> Result<(HeaderFields, &[u8]), EngineError> {
             return Err(EngineError::CorruptRow(reason));
         }
     };
-    parts.map_err(|error| EngineError::CorruptRow(format!("the head of a row of data: {}", CodecError::from(error))))
+    parts.map_err(|error| EngineError::CorruptRow(format!("invalid row header: {}", CodecError::from(error))))
 }
 
 #[cfg(test)]
@@ -225,7 +225,7 @@ mod tests {
         let primary = Row { lock: lock(), ..Row::default() };
         assert_eq!(Row::decode(&primary.encode().unwrap()).unwrap(), primary);
         assert_eq!(Row::decode(&removed.encode().unwrap()).unwrap(), removed);
-        assert!(removed.encode().unwrap().starts_with(&[2, 0]), "`engine::gaps` tells such rows by these bytes");
+        assert!(removed.encode().unwrap().starts_with(&[2, 0]), "`engine::gaps` recognises deleted rows by these bytes");
         assert_eq!(Row::default().encode(), None);
         for corrupt in [&b""[..], b"\0", b"\0\xff", b"\x01\x01", b"\x02\x01value", b"\x03\x01value", b"\x04\x01value"] {
             assert!(Row::decode(&Bytes::from(corrupt)).is_err(), "{corrupt:?}");

@@ -48,12 +48,12 @@ impl KvMachine {
         if is_stale || is_merging || !is_prepared || replicas.len() != self.shard.peers.len() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        let PreparedSplit { key, left_delta, .. } = self.prepared_split.take().expect("looked at just now");
+        let PreparedSplit { key, left_delta, .. } = self.prepared_split.take().expect("checked above");
         let left = left.plus(left_delta);
         if left.bytes > self.stats.bytes {
             let part = left.bytes;
             let all = self.stats.bytes;
-            return Err(EngineError::CorruptRow(format!("{}: {part} bytes left of a split of {all}", self.shard.id)));
+            return Err(EngineError::CorruptRow(format!("{}: the left half of a split has {part} bytes, but the whole shard has only {all}", self.shard.id)));
         }
         probe!(SplitsAndMerges, self.time > 0, "a shard with lifetimes is split");
         let mut right = KvMachine {
@@ -147,7 +147,7 @@ mod tests {
                 machine.split(epoch, ShardId(3), &[], ShardStats::default(), false, Default::default()),
                 Ok(Reply::StaleEpoch(_))
             ),
-            "another job's"
+            "the split was prepared for another shard id"
         );
         assert!(matches!(
             machine.split(epoch, ShardId(2), &[], ShardStats::default(), false, Default::default()),
@@ -165,7 +165,7 @@ mod tests {
                 machine.split(epoch, ShardId(2), &[], ShardStats::default(), false, Default::default()),
                 Ok(Reply::StaleEpoch(_))
             ),
-            "it is done once"
+            "a repeated split is a no-op"
         );
     }
 }

@@ -109,7 +109,7 @@ impl KvMachine {
             TxnOp::Resolve(owner) => Ok(applier.resolve(owner)?),
             TxnOp::Inquire(owner, revision) => Ok(applier.inquire(owner, revision)?),
             TxnOp::Forget(primaries) => Ok(TxnReply::Settled(applier.settle(&primaries, |id| (*id, None))?)),
-            TxnOp::Read(_) | TxnOp::ReadWithTime(_) => Err(Reply::Invalid("a read is no command".into())),
+            TxnOp::Read(_) | TxnOp::ReadWithTime(_) => Err(Reply::Invalid("a read cannot be applied as a raft command".into())),
         };
         let TxnApplier { released_keys, expiries, bytes_read, .. } = applier;
         self.entry_copied_bytes += bytes_read;

@@ -124,7 +124,7 @@ fn check_learner(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, 
 }
 
 fn replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> CheckResult {
-    let reason = cluster.replacement_reason(heartbeat, old).expect("only a voter in trouble is replaced");
+    let reason = cluster.replacement_reason(heartbeat, old).expect("a voter that is replaced has a replacement reason");
     add_voter(
         cluster,
         heartbeat,
@@ -157,7 +157,7 @@ fn remove_superseded_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Opt
     };
     let mut lost = voters().filter(|peer| urgency(cluster, heartbeat, peer) == RemovalUrgency::Lost);
     let old = lost.find(|old| voters().any(|new| succeeds(new, old)) && cluster.may_remove(heartbeat, old))?;
-    let reason = format!("the node of {} votes with a new data folder", old.store);
+    let reason = format!("the node of {} has a voter in a new data directory", old.store);
     Some(CheckResult::NeedsOperator(OperatorDraft {
         remove: Some(old.replica),
         ..OperatorDraft::new(OperatorKind::Repair, reason)
@@ -175,7 +175,7 @@ fn remove_quarantined_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Op
     {
         return None;
     }
-    let reason = format!("{} on {} is quarantined, and no other store takes its place", old.replica, old.store);
+    let reason = format!("{} on {} is quarantined, and no other store can host its replacement", old.replica, old.store);
     Some(CheckResult::NeedsOperator(OperatorDraft {
         remove: Some(old.replica),
         ..OperatorDraft::new(OperatorKind::Repair, reason)

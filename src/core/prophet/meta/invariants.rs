@@ -27,31 +27,31 @@ impl MetaBeforeCommand {
     pub fn check(&self, new: &MetaMachine) {
         let old = &self.machine;
         new.verify_checksum();
-        invariant!(old.header.next_id <= new.header.next_id, "Prophet's next id goes back");
-        invariant!(old.header.version <= new.header.version, "the version of the cluster goes back");
+        invariant!(old.header.next_id <= new.header.next_id, "Prophet's id counter decreased");
+        invariant!(old.header.version <= new.header.version, "the cluster version decreased");
         let has_admin = new.users.iter().any(|user| user.role == Role::Admin);
         invariant!(has_admin || new.users.is_empty(), "no user is an administrator");
         for id in old.removed_members.keys() {
             invariant!(
                 new.removed_members.contains_key(id) && !new.members.contains_key(id),
-                "the member {id} comes back"
+                "removed member {id} reappeared"
             );
         }
         for id in old.dropped_shards.keys() {
             invariant!(
                 new.dropped_shards.contains_key(id) && !new.shards.contains_key(id),
-                "the dropped {id} comes back"
+                "merged {id} reappeared"
             );
         }
         for (id, shard) in &new.shards {
             let is_older = old.shards.get(id).is_some_and(|known| shard.epoch.is_older_than(known.epoch));
-            invariant!(!is_older, "Prophet's descriptor of {id} goes back");
+            invariant!(!is_older, "the epoch in Prophet's descriptor of {id} decreased");
         }
         for store in old.stores.values() {
             self.check_store(store, new);
         }
         let is_same_policy = old.users == new.users && old.header.settings == new.header.settings;
-        invariant!(is_same_policy || self.has_new_policy_version(new), "users or settings change without an id");
+        invariant!(is_same_policy || self.has_new_policy_version(new), "users or settings changed without advancing the id counter");
     }
 
     /// Whether the command advanced the policy stamp (the version number of users, settings and drains). Always true at
@@ -63,11 +63,11 @@ impl MetaBeforeCommand {
     fn check_store(&self, old: &StoreInfo, new: &MetaMachine) {
         let id = old.id;
         let store = new.stores.get(&id).filter(|store| store.node == old.node);
-        invariant!(store.is_some(), "Prophet forgets the folder of {id}");
+        invariant!(store.is_some(), "{id} disappeared or changed its data directory");
         let Some(state) = store.map(|store| store.state).filter(|state| *state != old.state) else { return };
-        invariant!(self.sets_store_state, "{id} becomes {state:?} without a decision");
-        invariant!(!old.state.is_gone() || state == StoreState::Removed, "{id} was gone, and becomes {state:?}");
+        invariant!(self.sets_store_state, "{id} became {state:?} without a SetStoreState command");
+        invariant!(!old.state.is_gone() || state == StoreState::Removed, "{id} was lost or removed, but became {state:?}");
         let is_drain = [old.state, state].contains(&StoreState::Draining);
-        invariant!(!is_drain || self.has_new_policy_version(new), "the drain of {id} changes without an id");
+        invariant!(!is_drain || self.has_new_policy_version(new), "the drain of {id} changed without advancing the id counter");
     }
 }

@@ -111,13 +111,13 @@ impl MetaMachine {
         settings: ClusterSettings,
         batch: &mut Batch,
     ) -> MetaMachine {
-        assert!(founder.voter && !founder.id.is_none(), "the founder votes");
+        assert!(founder.voter && !founder.id.is_none(), "the first member must be a voter with a valid id");
         let next_id = founder.id.0 + 1;
         let mut machine = MetaMachine::empty(MetaHeader { cluster, next_id, version, settings, checksum: 0 });
         // A bootstrap interrupted by a crash may have left the first member's row behind. Delete it first, since the
         // new checksum does not include it.
         batch.delete(Table::Data, rows::row_key(MEMBER, founder.id.0));
-        machine.put_row(MEMBER, founder.id.0, founder, batch).expect("the batch itself has the row");
+        machine.put_row(MEMBER, founder.id.0, founder, batch).expect("the row is read from the batch, which cannot fail");
         machine.members.insert(founder.id, founder.clone());
         machine
     }

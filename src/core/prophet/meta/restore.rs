@@ -51,7 +51,7 @@ impl MetaMachine {
             self.put_store(store, batch)?;
         }
         self.merge_knowledge(plan.knowledge.clone(), batch)?;
-        assert!(self.header.next_id <= plan.first_id(), "a restore begins beyond all ids");
+        assert!(self.header.next_id <= plan.first_id(), "a restore's first id must exceed all allocated ids");
         self.header.next_id = plan.first_id() + 1;
         self.restore_first_id = Some(plan.survivor.id);
         self.put_row(RESTORE, 0, &plan.survivor.id, batch)

@@ -69,7 +69,7 @@ impl MetaMachine {
         let rest = self.header.checksum.wrapping_sub(self.hash_all_but_users());
         invariant!(
             rest == users || rest == 0 && self.users.is_empty(),
-            "Prophet's metadata in memory differ from their rows"
+            "Prophet's in-memory metadata does not match the checksum of its rows"
         );
     }
 

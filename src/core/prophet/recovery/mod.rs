@@ -66,7 +66,7 @@ impl Prophet {
             return;
         }
         let is_confirmed = self.pending_recoveries().next().is_none();
-        let last = self.leader.get_mut().replace_recovery_round(None).expect("it was made above");
+        let last = self.leader.get_mut().replace_recovery_round(None).expect("the round was started above");
         self.report_stalled_recoveries(&last);
         let RecoveryPlan { recoveries, blocked, without_quorum, gaps, is_done } = self.plan_recoveries(&last);
         // Keep asking the stores whether they have data of the shards that are about to be recreated. A store that is
@@ -103,7 +103,7 @@ impl Prophet {
         // did not know of.
         if is_restoring && is_confirmed && is_done {
             self.leader.get_mut().has_restored_shards = true;
-            self.record_decision("every shard has gone on after the restore from snapshots".into());
+            self.record_decision("every shard has been recovered after the restore from snapshots".into());
         }
         for store in lost.into_iter().filter(|_| is_confirmed && is_done) {
             if self.check_store_removal(store).is_ok() {

@@ -113,7 +113,9 @@ impl Prophet {
             let best = most_up_to_date(reports.iter().copied().filter(|(_, replica)| replica.shard.id == shard.id));
             if let Some(reason) = self.recovery_blocker(shard, best.is_some(), &silent, &reported) {
                 plan.blocked.push((shard.id, format!("its majority is lost, and {reason}")));
-                undecided.extend(best.is_none().then(|| shard.range.clone()));
+                if best.is_none() {
+                    undecided.push(shard.range.clone());
+                }
                 continue;
             }
             match best {
@@ -135,7 +137,7 @@ impl Prophet {
         {
             let waiting = drafts.iter().flat_map(|draft: &RecoveryDraft| &draft.shards).chain(&without_data);
             plan.blocked
-                .extend(waiting.map(|shard| (shard.id, "its majority is lost, and the stores are asked".into())));
+                .extend(waiting.map(|shard| (shard.id, "its majority is lost, and the stores are being asked for its data".into())));
             return plan;
         }
         let is_report_complete =
@@ -222,7 +224,7 @@ impl Prophet {
             return Some(format!("{} was not given up, and does not answer", store.full_name()));
         }
         let (store, _) = reported.iter().find(|(store, reported)| may_have_data(shard, *store, reported, has_data))?;
-        Some(format!("{} may have data of it, and is asked", self.store_name(*store)))
+        Some(format!("{} may have its data, and has not reported that yet", self.store_name(*store)))
     }
 
     /// Builds the recovery that recreates `shards` on `store` from the rows of `source`, or empty if there is no

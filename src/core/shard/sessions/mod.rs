@@ -199,7 +199,7 @@ impl SessionSummary {
         if self.matches_table(table) {
             return Ok(());
         }
-        Err(EngineError::CorruptRow(format!("the client sessions of {shard} are not those that it has counted")))
+        Err(EngineError::CorruptRow(format!("the stored client sessions of {shard} do not match their checksum")))
     }
 
     fn add_and_prune(

@@ -94,7 +94,7 @@ impl SessionTable {
             self.0.remove(&owner);
             shared_floor = shared_floor.max(entry.number);
         }
-        assert!(self.0.len() < ENTRIES_MAX as usize, "pruning has left no space for a session");
+        assert!(self.0.len() < ENTRIES_MAX as usize, "the session table is still full after pruning");
         shared_floor
     }
 
