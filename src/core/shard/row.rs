@@ -19,7 +19,8 @@ const HEADER_WITH_EXPIRY: u8 = 1;
 const HEADER_WITH_WRITE_IDS: u8 = 2;
 /// The header kind that contains the fields of [`HEADER_WITH_WRITE_IDS`], and then the lock and the absolute TTL deadline.
 const HEADER_WITH_LOCK_OR_DEADLINE: u8 = 3;
-/// The maximum size in bytes of a [`HEADER_PLAIN`] or [`HEADER_WITH_EXPIRY`] header: the kind and two varints.
+/// The maximum size in bytes of a [`HEADER_PLAIN`] or [`HEADER_WITH_EXPIRY`] header: the kind and two
+/// varints.
 const PLAIN_HEADER_BYTES_MAX: usize = 1 + 10 + 10;
 
 /// Everything that is stored under one key: its value, its recent write ids and its lock.

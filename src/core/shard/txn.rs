@@ -5,8 +5,8 @@
 //!   command that evaluates no program therefore never writes twice, however late it arrives;
 //! - a transaction commits only while it holds its primary lock, and an aborted transaction cannot take it again. A
 //!   single raft log therefore decides the outcome;
-//! - a command reads at most [`READ_BYTES_PER_COMMAND_MAX`] bytes of rows, plus one row. The same limit applies to all commands of
-//!   an entry together, except for the last one;
+//! - a command reads at most [`READ_BYTES_PER_COMMAND_MAX`] bytes of rows, plus one row. The same limit applies to
+//!   all commands of an entry together, except for the last one;
 //! - a key that the store retains is copied, because a command's key is a slice that keeps the whole log entry in
 //!   memory.
 
