@@ -17,7 +17,8 @@ const HEADER_PLAIN: u8 = 0;
 const HEADER_WITH_EXPIRY: u8 = 1;
 /// The header kind that contains the version and expiry, if there is a value, and then the recent write ids.
 const HEADER_WITH_WRITE_IDS: u8 = 2;
-/// The header kind that contains the fields of [`HEADER_WITH_WRITE_IDS`], and then the lock and the absolute TTL deadline.
+/// The header kind that contains the fields of [`HEADER_WITH_WRITE_IDS`], and then the lock and the
+/// absolute TTL deadline.
 const HEADER_WITH_LOCK_OR_DEADLINE: u8 = 3;
 /// The maximum size in bytes of a [`HEADER_PLAIN`] or [`HEADER_WITH_EXPIRY`] header: the kind and two
 /// varints.
