@@ -58,9 +58,9 @@ impl BatchPart {
             "GET" => br#"{"op":"get""#,
             "PUT" => br#"{"op":"set""#,
             "DELETE" => br#"{"op":"delete""#,
-            other => unreachable!("the client sends no {other} for a key"),
+            other => unreachable!("unexpected method {other} in a key request"),
         });
-        append_field(&mut line, "key", request.key.expect("only requests for keys fit"));
+        append_field(&mut line, "key", request.key.expect("a batchable request has a key"));
         if request.method == "PUT" {
             append_field(&mut line, "value", request.body);
         }
@@ -163,7 +163,7 @@ impl BatchQueue {
     }
 
     fn state(&self) -> MutexGuard<'_, BatchQueueState> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 }
 
@@ -172,7 +172,7 @@ impl QueuedPartHandle<'_> {
     pub async fn outcome(&mut self) -> PartOutcome {
         let outcome = (&mut self.outcome).await;
         self.number = None;
-        outcome.unwrap_or_else(|_| PartOutcome::Failed(RequestError::Lost("the task of its batch has ended".into())))
+        outcome.unwrap_or_else(|_| PartOutcome::Failed(RequestError::Lost("the task sending the batch has stopped".into())))
     }
 
     /// Removes the request from the batch queue. Returns `false` if it was no longer queued, and so may have been sent.
@@ -253,5 +253,5 @@ impl OutgoingBatch {
 }
 
 fn malformed() -> RequestError {
-    RequestError::Lost("the answer to a batch is incomplete or malformed".into())
+    RequestError::Lost("the batch response is incomplete or malformed".into())
 }

@@ -51,6 +51,6 @@ impl Keys {
             true => DeleteRange { all: Some(true), ..DeleteRange::default() },
             false => DeleteRange { start_base64, end_base64, ..DeleteRange::default() },
         };
-        serde_json::to_vec(&deletion).expect("the types of the API are JSON")
+        serde_json::to_vec(&deletion).expect("API types serialize to JSON")
     }
 }

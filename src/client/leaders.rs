@@ -48,7 +48,7 @@ impl LeaderCache {
         for start in outdated {
             self.0.remove(&start);
         }
-        invariant!(self.0.values().all(|(known, _)| !known.overlaps(&range)), "the ranges of two hints overlap");
+        invariant!(self.0.values().all(|(known, _)| !known.overlaps(&range)), "cached leader ranges overlap");
         if self.0.len() == RANGES_MAX {
             self.0.pop_first();
         }

@@ -180,7 +180,7 @@ impl<E: Env> Client<E> {
         self.nodes.env.spawn("lock", task.run(grant));
         match granted.await.unwrap_or_else(|_| Err(runtime_shut_down_error()))? {
             Some(lock) if !lock.is_held() => {
-                Err(Failure::NotNow("the answers take longer than the TTL of the lock".into()))
+                Err(Failure::NotNow("responses take longer than the TTL of the lock".into()))
             }
             lock => Ok(lock),
         }
@@ -188,7 +188,7 @@ impl<E: Env> Client<E> {
 }
 
 fn runtime_shut_down_error() -> Failure {
-    Failure::Unknown("the runtime of the lock has ended".into())
+    Failure::Unknown("the lock's async runtime has shut down".into())
 }
 
 /// The background task that makes one attempt to acquire a lock, and then renews and releases it.
@@ -210,7 +210,7 @@ impl<E: Env> LockTask<E> {
         let (lost, (release, mut is_released)) = (SignalSender::new(), oneshot::channel());
         let env = self.client.nodes.env.clone();
         let until = self.valid_until.clone();
-        let is_before_deadline = Box::new(move || env.now() < *until.lock().expect("no holder panics"));
+        let is_before_deadline = Box::new(move || env.now() < *until.lock().expect("lock poisoned"));
         let key = self.key.clone();
         let holder = self.holder.clone();
         // If the caller has stopped waiting, the send fails and drops the `Lock`, which makes this task release it.
@@ -290,11 +290,11 @@ impl<E: Env> LockTask<E> {
         planted!(LockFromAnswer, let sent = self.now());
         let until = sent + (self.ttl - self.ttl / MARGIN_TTL_DIVISOR);
         planted!(OverstayLock, let until = until + self.ttl);
-        *self.valid_until.lock().expect("no holder panics") = until;
+        *self.valid_until.lock().expect("lock poisoned") = until;
     }
 
     fn time_left(&self) -> Duration {
-        self.valid_until.lock().expect("no holder panics").since(self.now())
+        self.valid_until.lock().expect("lock poisoned").since(self.now())
     }
 
     fn when_held(&self) -> Txn {

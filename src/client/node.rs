@@ -315,7 +315,7 @@ impl NodeClient {
     }
 
     fn state(&self) -> MutexGuard<'_, NodeClientState> {
-        self.state.lock().expect("no holder panics")
+        self.state.lock().expect("lock poisoned")
     }
 }
 

@@ -63,7 +63,7 @@ impl NodePool {
     /// Sends `request` to one node after another until one responds, trying each at most once. A request other than a
     /// read does not fail over once it may have been sent.
     pub async fn send(&self, request: Request<'_>) -> Result<Answer, RequestError> {
-        let mut last_error = RequestError::NotSent("no node is given".into());
+        let mut last_error = RequestError::NotSent("no node address was given".into());
         let mut nodes = self.by_rank();
         if let (Some(counter), Some(_)) = (&self.round_robin_counter, request.key) {
             let now = self.env.now();
@@ -124,7 +124,7 @@ impl NodePool {
     }
 
     fn leaders(&self) -> MutexGuard<'_, LeaderCache> {
-        self.leaders.lock().expect("no holder panics")
+        self.leaders.lock().expect("lock poisoned")
     }
 
     /// Returns the nodes in the order in which to try them: serving ones first, then unavailable and unresponsive ones.

@@ -58,7 +58,7 @@ impl SessionPool {
         if let Some(version) = self.state().version {
             return Ok(version);
         }
-        let mut last_error = "no node is given".to_owned();
+        let mut last_error = "no node address was given".to_owned();
         for node in nodes.by_rank() {
             let response = node.send(&nodes.env, nodes.timeout, Request::get("/version")).await;
             match response.map_err(|error| error.to_string()).and_then(|(response, _)| parse_cluster_version(&response))
@@ -89,7 +89,7 @@ impl SessionPool {
     }
 
     fn state(&self) -> MutexGuard<'_, SessionPoolState> {
-        self.state.lock().expect("no holder panics")
+        self.state.lock().expect("lock poisoned")
     }
 }
 
@@ -110,7 +110,7 @@ pub fn parse_cluster_version(response: &Answer) -> Result<ClusterVersion, String
 
 impl Drop for SessionLease<'_> {
     fn drop(&mut self) {
-        invariant!(!self.sessions.state().free_slots.contains(&self.slot), "two open writes have shared a session");
+        invariant!(!self.sessions.state().free_slots.contains(&self.slot), "two in-flight writes shared a session");
         self.sessions.state().free_slots.push(self.slot);
     }
 }

@@ -149,5 +149,5 @@ pub fn parse<T: DeserializeOwned>(Answer { status, body, .. }: &Answer) -> Resul
     if *status != 200 {
         return Err(reason(*status, body));
     }
-    serde_json::from_slice(body).map_err(|error| format!("not an answer: {error}"))
+    serde_json::from_slice(body).map_err(|error| format!("invalid response: {error}"))
 }

@@ -98,7 +98,7 @@ impl ReadWriteSet {
 }
 
 fn lock(read_write_set: &Mutex<ReadWriteSet>) -> MutexGuard<'_, ReadWriteSet> {
-    read_write_set.lock().expect("no holder panics")
+    read_write_set.lock().expect("lock poisoned")
 }
 
 impl<E: Env> Client<E> {
@@ -143,7 +143,7 @@ impl<E: Env> Client<E> {
                 return result;
             }
             if env.now() >= deadline {
-                let reason = format!("other clients have written the keys of each try for {CONFLICT_RETRY_PERIOD:?}");
+                let reason = format!("every attempt conflicted with writes of other clients for {CONFLICT_RETRY_PERIOD:?}");
                 return Err(Failure::NotNow(reason).into());
             }
             // Back off for longer than the commit took. Commits on the same keys queue behind each other, so after a

@@ -108,7 +108,7 @@ impl Txn {
     /// Returns the JSON body for `POST /txn`.
     #[doc(hidden)]
     pub fn body(&self) -> Vec<u8> {
-        serde_json::to_vec(&self.0).expect("a transaction is JSON")
+        serde_json::to_vec(&self.0).expect("transactions serialize to JSON")
     }
 
     fn may_write(&self) -> bool {

@@ -165,7 +165,7 @@ impl<E: Env> Client<E> {
 impl Watch {
     /// Returns the next event. Cancel safe: if the future is dropped, as in a `select!`, no event is lost.
     pub async fn event(&mut self) -> Result<Event, Failure> {
-        self.next().await.unwrap_or_else(|| Err(Failure::Invalid("the watch has failed before".into())))
+        self.next().await.unwrap_or_else(|| Err(Failure::Invalid("the watch has already failed".into())))
     }
 
     /// Returns a token for the position after the last event, for use with [`Client::resume_watch`]. Its length grows
@@ -190,7 +190,7 @@ impl Stream for Watch {
 }
 
 fn lock(position: &Mutex<Position>) -> MutexGuard<'_, Position> {
-    position.lock().expect("no holder panics")
+    position.lock().expect("lock poisoned")
 }
 
 /// Reads a watch's events from one node at a time, and fails over when the stream breaks.
@@ -271,8 +271,8 @@ impl NodeEventStream {
     /// rejects the watch permanently.
     async fn open(nodes: &NodePool, request: &api::Watch) -> Result<(NodeEventStream, Position), Failure> {
         let NodePool { env, timeout, .. } = nodes;
-        let body = serde_json::to_vec(request).expect("the types of the API are JSON");
-        let mut last_error = Failure::NotNow("no node is given".into());
+        let body = serde_json::to_vec(request).expect("API types serialize to JSON");
+        let mut last_error = Failure::NotNow("no node address was given".into());
         let mut has_response = false;
         for node in nodes.by_rank() {
             let opened = within(env, *timeout, NodeEventStream::open_at(env, node, &body, *timeout)).await;
@@ -320,7 +320,7 @@ impl NodeEventStream {
             (Ok(Event::Position), Some(position)) => Ok((source, position)),
             (Err((Code::Forbidden, message)), _) => Err(Failure::Denied(message)),
             (Err((_, message)), _) => Err(Failure::NotNow(message)),
-            _ => Err(Failure::NotNow("a watch has begun without its position".into())),
+            _ => Err(Failure::NotNow("the watch stream did not start with a position event".into())),
         })
     }
 
@@ -330,7 +330,7 @@ impl NodeEventStream {
             if let Some(message) = self.parser.next_message()? {
                 return Ok(message);
             }
-            let frame = within(env, timeout, self.body.frame()).await.ok_or("the node is silent")?;
+            let frame = within(env, timeout, self.body.frame()).await.ok_or("timed out waiting for the node")?;
             let frame = frame.ok_or("the stream has ended")?.map_err(|error| error.to_string())?;
             self.parser.push(&frame.into_data().unwrap_or_default());
         }

@@ -131,7 +131,7 @@ pub fn append_field(json: &mut Vec<u8>, name: &str, bytes: &[u8]) {
         }
         Ok(text) => {
             json.extend_from_slice(b"\":");
-            serde_json::to_writer(json, text).expect("a vector takes all bytes");
+            serde_json::to_writer(json, text).expect("writing to a Vec cannot fail");
         }
         Err(_) => {
             json.extend_from_slice(b"-base64\":\"");

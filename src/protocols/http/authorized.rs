@@ -82,7 +82,7 @@ pub(super) fn authorize(request: &Parts, gateway: &Gateway) -> Result<Gateway, A
     match request.headers.get(name) {
         None => Ok(gateway),
         Some(value) if value == valid => Ok(gateway.with_etcd_access(path == "/export")?),
-        Some(_) => Err(ApiError::bad_request("", format!("{name}: {valid} is valid"))),
+        Some(_) => Err(ApiError::bad_request("", format!("header {name} must be {valid}"))),
     }
 }
 

@@ -80,7 +80,7 @@ pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<
     // The channel can be unbounded, because its chunks are charged to the memory budget.
     let (sender, mut chunks) = mpsc::unbounded_channel();
     gateway.env.spawn("batch", run_parts(gateway.clone(), parts, body, lines, sender));
-    let shutdown_error = || Error::new(Cause::Stopping, "the node stops").may_have_happened();
+    let shutdown_error = || Error::new(Cause::Stopping, "the node is shutting down").may_have_happened();
     let (first, is_last) = chunks.recv().await.ok_or_else(shutdown_error)?;
     probe!(Protocols, !is_last, "a batch answers some parts before the others");
     let body = if is_last {
@@ -220,7 +220,7 @@ impl BatchResponseWriter {
     }
 
     fn write_formatted(&mut self, json: std::fmt::Arguments<'_>) {
-        self.json.write_fmt(json).expect("a vector takes all bytes");
+        self.json.write_fmt(json).expect("writing to a Vec cannot fail");
     }
 
     /// Reserves memory for `bytes` more bytes of the response, from the uncharged allowance if they fit into it.

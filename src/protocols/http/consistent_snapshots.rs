@@ -23,7 +23,12 @@ pub(super) async fn create(Authorized(gateway): Authorized) -> Response {
     };
     match gateway.take_consistent_snapshot().await {
         Ok(snapshot) => {
-            log::info!(user = gateway.caller().name(), from = gateway.client_address(), cut = %snapshot, "a snapshot of all keys is taken");
+            log::info!(
+                user = gateway.caller().name(),
+                from = gateway.client_address(),
+                cut = %snapshot,
+                "created a consistent snapshot"
+            );
             json(StatusCode::OK, &Cut { cut: snapshot.to_string(), error: String::new() })
         }
         Err(failure) => failure_response(&failure),

@@ -165,7 +165,7 @@ fn keep_latest_of_each_kind(events: &mut Vec<TimelineEvent>) {
         *remaining.entry(event.kind.clone()).or_default() += 1;
     }
     events.retain(|event| {
-        let remaining = remaining.get_mut(&event.kind).expect("each kind is counted");
+        let remaining = remaining.get_mut(&event.kind).expect("every event kind was counted above");
         *remaining -= 1;
         *remaining < EVENTS_PER_KIND_MAX
     });
@@ -194,7 +194,7 @@ async fn cluster_state_events(gateway: &Viewer, sent: &mut SentEventHashes) -> S
     append_if_changed(&mut text, sent, "sizes", &sizes);
     let rounded = |(shard, rate): (ShardId, f64)| (shard.0, (rate * 10.0).round() / 10.0);
     append_if_changed(&mut text, sent, "loads", &loads.into_iter().map(rounded).collect::<BTreeMap<_, _>>());
-    append_if_changed(&mut text, sent, "status", &views::status(&diagnosis, None).expect("no node is named"));
+    append_if_changed(&mut text, sent, "status", &views::status(&diagnosis, None).expect("status cannot fail without a can-stop node"));
     if let Ok(operators) = operators {
         append_if_changed(&mut text, sent, "operators", &operators);
     }
@@ -212,7 +212,7 @@ fn append_if_changed(text: &mut String, sent: &mut SentEventHashes, name: &'stat
 }
 
 fn event(name: &str, content: &impl Serialize) -> String {
-    let content = serde_json::to_string(content).expect("our answers are JSON");
+    let content = serde_json::to_string(content).expect("responses serialize to JSON");
     format!("event: {name}\ndata: {content}\n\n")
 }
 

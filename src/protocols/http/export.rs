@@ -147,20 +147,20 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
     let mut parameters = parse::parameters(uri)?;
     let snapshot = parameters.remove("cut").map(|cut| parse::snapshot_id(&cut)).transpose()?;
     for (name, value) in parameters {
-        let invalid = |valid: &str| ApiError::bad_request("", format!("{name}={value}: {valid} is valid"));
+        let invalid = |valid: &str| ApiError::bad_request("", format!("{name}={value}: expected {valid}"));
         match name.as_str() {
             "from" => {
                 let key = unescape(&value).filter(|key| key.len() <= gateway.limits.key_bytes_max);
-                let key = key.ok_or_else(|| invalid("a key, escaped as in the answers,"))?;
+                let key = key.ok_or_else(|| invalid("a key, escaped as in export responses"))?;
                 if from.is_empty() {
                     from = key.into();
                 } else if !key.is_empty() && key != from {
-                    return Err(ApiError::bad_request("", "from and the body name different keys"));
+                    return Err(ApiError::bad_request("", "the from parameter and the request body specify different keys"));
                 }
             }
             "view" if snapshot.is_some() && value.is_empty() => {}
             "view" if snapshot.is_some() => return Err(ApiError::bad_request("", "view and cut exclude each other")),
-            "view" => view = Some(parse_view(&value).ok_or_else(|| invalid("the view of the page before"))?),
+            "view" => view = Some(parse_view(&value).ok_or_else(|| invalid("the view id from the previous page"))?),
             "bytes" => {
                 let bytes = value.parse().ok().filter(|bytes| (1..=BYTES_MAX).contains(bytes));
                 bytes_max = bytes.ok_or_else(|| invalid(&format!("1 to {BYTES_MAX}")))?;

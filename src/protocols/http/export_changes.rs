@@ -23,7 +23,7 @@ async fn read_request<T: DeserializeOwned>(gateway: &Exporter, body: Body) -> Re
 fn parse_range(range: &EscapedRange) -> Result<KeyRange, ApiError> {
     range
         .unescaped()
-        .ok_or_else(|| ApiError::bad_request("", "range: a start before the end, escaped as in the answers, is valid"))
+        .ok_or_else(|| ApiError::bad_request("", "range: start must be before end, and both must be escaped as in export responses"))
 }
 
 fn escape_all(keys: &[Bytes]) -> Vec<String> {
@@ -65,7 +65,7 @@ pub(super) async fn rows(gateway: Exporter, body: Body) -> Result<Response, ApiE
     let cut = parse::snapshot_id(&cut)?;
     let bytes_max = bytes.unwrap_or(BYTES_MAX);
     if !(1..=BYTES_MAX).contains(&bytes_max) {
-        return Err(ApiError::bad_request("", format!("bytes: 1 to {BYTES_MAX} is valid")));
+        return Err(ApiError::bad_request("", format!("bytes must be between 1 and {BYTES_MAX}")));
     }
     let page = match range {
         Some(range) if keys.is_empty() => gateway.export_range(cut, parse_range(&range)?, bytes_max).await?,
@@ -73,7 +73,7 @@ pub(super) async fn rows(gateway: Exporter, body: Body) -> Result<Response, ApiE
             let keys: Option<Vec<Bytes>> = keys.iter().map(|key| unescape(key).map(Bytes::from)).collect();
             let keys = keys.filter(|keys| keys.is_sorted_by(|one, other| one < other));
             let keys = keys.ok_or_else(|| {
-                ApiError::bad_request("", "keys: ascending keys, escaped as in the answers, are valid")
+                ApiError::bad_request("", "keys must be in ascending order, and escaped as in export responses")
             })?;
             gateway.export_keys(cut, keys, bytes_max).await?
         }

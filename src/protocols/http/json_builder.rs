@@ -89,7 +89,7 @@ impl JsonBuilder<'_> {
 
     /// Appends formatted JSON text without escaping it, for example a field with a number.
     pub fn push_formatted(&mut self, json: fmt::Arguments<'_>) {
-        io::Write::write_fmt(&mut self.tail, json).expect("a vector takes all bytes");
+        io::Write::write_fmt(&mut self.tail, json).expect("writing to a Vec cannot fail");
     }
 
     /// Appends `json`, which must end in a field name, and then `bytes` as that field's string value.
@@ -137,8 +137,8 @@ impl JsonBuilder<'_> {
 
     /// Serializes a value and appends all of its JSON except the prefix `start`, which the caller has already written.
     pub fn push_remaining_fields(&mut self, start: &str, response: &impl Serialize) {
-        let json = serde_json::to_string(response).expect("our answers are JSON");
-        self.push_raw(json.strip_prefix(start).expect("the fields keep their order"));
+        let json = serde_json::to_string(response).expect("responses serialize to JSON");
+        self.push_raw(json.strip_prefix(start).expect("the serialized JSON starts with the prefix that was already written"));
     }
 
     /// Returns the finished response, with status 200.
@@ -213,7 +213,7 @@ impl StringEncoding {
         if matches!(self, StringEncoding::Base64) {
             return out.extend_from_slice(text.as_bytes());
         }
-        text.serialize(&mut serde_json::Serializer::with_formatter(out, Unquoted)).expect("a vector takes all bytes");
+        text.serialize(&mut serde_json::Serializer::with_formatter(out, Unquoted)).expect("writing to a Vec cannot fail");
     }
 }
 

@@ -69,7 +69,7 @@ pub(super) async fn get(gateway: &Gateway, head: &Parts) -> Result<Response, Api
         None => value_response(gateway, &name, value).map_err(|full| ApiError::for_key(&name, full))?,
     };
     if let Some(version) = version {
-        response.headers_mut().insert(header::ETAG, format_etag(version).try_into().expect("it has digits and quotes"));
+        response.headers_mut().insert(header::ETAG, format_etag(version).try_into().expect("an ETag is a valid header value"));
     }
     Ok(response)
 }

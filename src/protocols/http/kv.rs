@@ -108,7 +108,7 @@ pub(super) async fn import(Authorized(gateway): Authorized, uri: Uri, headers: H
             }
         }
         let write = WriteOptions::new(&headers, ttl)?;
-        let invalid_key_bytes = || ApiError::bad_request("", "key-bytes: the length of the key at the start of the body is valid");
+        let invalid_key_bytes = || ApiError::bad_request("", "key-bytes must be the length of the key at the start of the body");
         let key_bytes = key_bytes.ok_or_else(invalid_key_bytes)?;
         let body = read_body(&gateway, body).await?;
         let key = Bytes::copy_from_slice(body.get(..key_bytes).ok_or_else(invalid_key_bytes)?);

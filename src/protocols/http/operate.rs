@@ -58,7 +58,7 @@ pub(super) async fn submit_command(gateway: Admin, body: Body) -> Result<Respons
 /// Handles `POST /prophet {"lost": [...]}`. If losing the listed nodes has cost Prophet its quorum, a surviving member
 /// continues as the only member. A 200 means that Prophet has a leader.
 pub(super) async fn recover_prophet(gateway: Admin, body: Body) -> Result<Response, ApiError> {
-    let Lost { lost, stores } = read_json(&gateway, body, "the body names no nodes").await?;
+    let Lost { lost, stores } = read_json(&gateway, body, "invalid request body").await?;
     let stores = stores.map(|stores| Vec::from_iter(stores.into_iter().map(StoreId)));
     gateway.recover_prophet(&lost, stores.as_deref()).await?;
     Ok(ok_response())

@@ -62,7 +62,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>
     if let Some(bytes) = name.map(HeaderValue::len).filter(|bytes| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(bytes)) {
         return Err(ApiError::bad_request(
             "",
-            format!("{IDEMPOTENCY_KEY}: {bytes} bytes; 1 to {IDEMPOTENCY_KEY_BYTES_MAX} are valid"),
+            format!("{IDEMPOTENCY_KEY}: {bytes} bytes; must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes long"),
         ));
     }
     if headers.get_all(IDEMPOTENCY_KEY).iter().any(|other| Some(other) != name) {
@@ -73,7 +73,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>
 
 /// Parses the value of the query parameter `cut`, the id of a consistent snapshot.
 pub(super) fn snapshot_id(value: &str) -> Result<ConsistentSnapshotId, ApiError> {
-    value.parse().map_err(|_| ApiError::bad_request("", format!("cut={value}: the cut of an earlier answer is valid")))
+    value.parse().map_err(|_| ApiError::bad_request("", format!("cut={value}: expected a snapshot id from an earlier response")))
 }
 
 /// Parses the body of `POST /split`, and returns the split key.
@@ -87,7 +87,7 @@ pub(super) fn shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
     for (name, value) in parameters(uri)? {
         match name.as_str() {
             "shard" => {
-                let reason = || ApiError::bad_request("", format!("shard={value}: a shard's number is valid"));
+                let reason = || ApiError::bad_request("", format!("shard={value}: expected a shard id"));
                 shard = Some(ShardId(value.parse().map_err(|_| reason())?));
             }
             other => {
@@ -121,7 +121,7 @@ pub(super) fn is_local(uri: &Uri) -> Result<bool, ApiError> {
             ("local", "true") => true,
             ("local", "false") => false,
             ("local", other) => {
-                return Err(ApiError::bad_request("", format!("local={other}: true or false are valid")));
+                return Err(ApiError::bad_request("", format!("local={other}: expected true or false")));
             }
             (other, _) => {
                 return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; /shards takes local")));

@@ -57,7 +57,7 @@ pub(super) fn wants_hint(headers: &HeaderMap) -> bool {
 /// Adds the `Route-Hint` header to a response, if there is a hint.
 pub(super) fn add_hint(response: &mut Response, hint: Option<RouteHint>) {
     if let Some(hint) = hint {
-        response.headers_mut().insert(ROUTE_HINT, hint.to_string().try_into().expect("it has digits and base64"));
+        response.headers_mut().insert(ROUTE_HINT, hint.to_string().try_into().expect("a route hint is a valid header value"));
     }
 }
 
@@ -102,7 +102,7 @@ pub(super) fn key_read_error(error: &ApiError) -> Response {
 /// Builds a response by serializing a value as JSON.
 pub(super) fn json<T: Serialize>(status: StatusCode, value: &T) -> Response {
     let mut body = Vec::with_capacity(INITIAL_BUFFER_BYTES);
-    serde_json::to_writer(&mut body, value).expect("our answers are JSON");
+    serde_json::to_writer(&mut body, value).expect("responses serialize to JSON");
     json_body(status, body.into())
 }
 

@@ -22,7 +22,7 @@ pub(super) async fn show(gateway: Viewer) -> Response {
 }
 
 pub(super) async fn confirm(gateway: Admin, body: Body) -> Result<Response, ApiError> {
-    let ConfirmRestore { name, without, accept_loss } = read_json(&gateway, body, "the body names no restore").await?;
+    let ConfirmRestore { name, without, accept_loss } = read_json(&gateway, body, "invalid request body").await?;
     gateway.confirm_restore(&name, &without, accept_loss)?;
     Ok(json(StatusCode::OK, &describe(&gateway.restore_state())))
 }

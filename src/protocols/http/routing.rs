@@ -109,7 +109,7 @@ async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOn
         None => {}
     }
     if has_ignored_input && response.status().is_success() {
-        let warning = "299 - \"a body or a parameter had no effect: this is the full answer of the path\"";
+        let warning = "299 - \"a body or a parameter had no effect: the response is unfiltered\"";
         response.headers_mut().insert(header::WARNING, HeaderValue::from_static(warning));
     }
     response

@@ -158,7 +158,7 @@ pub(super) async fn scan(Authorized(gateway): Authorized, uri: Uri, headers: Hea
 }
 
 fn parse_bool(name: &str, value: &str) -> Result<bool, ApiError> {
-    value.parse().map_err(|_| ApiError::bad_request("", format!("{name}={value}: true or false are valid")))
+    value.parse().map_err(|_| ApiError::bad_request("", format!("{name}={value}: expected true or false")))
 }
 
 fn base64(name: &str, value: &str) -> Result<Vec<u8>, ApiError> {
@@ -224,13 +224,13 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
     };
     let rows_max = limit.map_or(Ok(limit_default), |value| {
         let limit = value.parse().ok().filter(|limit| (1..=limit_max).contains(limit));
-        limit.ok_or_else(|| ApiError::bad_request("", format!("limit={value}: 1 to {limit_max} are valid")))
+        limit.ok_or_else(|| ApiError::bad_request("", format!("limit={value}: must be between 1 and {limit_max}")))
     })?;
     // Allow one extra zero byte: the previous page's `next` may be the successor of a maximum-length key, see
     // `next_key_as_text`.
     let is_too_long = |bound: &[u8]| bound.strip_suffix(&[0]).unwrap_or(bound).len() > key_bytes_max;
     if is_too_long(&range.start) || is_too_long(&range.end) {
-        return Err(ApiError::bad_request("", format!("start and end: 0 to {key_bytes_max} bytes are valid")));
+        return Err(ApiError::bad_request("", format!("start and end: must be at most {key_bytes_max} bytes long")));
     }
     if !range.end.is_empty() && range.end <= range.start {
         return Err(ApiError::bad_request("", "end: must come after start; an empty end is the end of all keys"));

@@ -27,7 +27,7 @@ fn setting(SettingInfo { key, value, valid, meaning }: SettingInfo) -> Setting {
 /// Handles `POST /config {"key": ..., "value": ...}`: changes one setting. A 200 means that the cluster has stored the
 /// new value.
 pub(super) async fn set(gateway: Admin, body: Body) -> Result<Response, ApiError> {
-    let Change { key, value } = read_json(&gateway, body, "the body is not a key with its value").await?;
+    let Change { key, value } = read_json(&gateway, body, "invalid request body").await?;
     gateway.set_cluster_setting(key.clone(), value).await?;
     probe_each!(true, "POST /config sets", key.rsplit('.').next().unwrap_or_default(), setting_names());
     Ok(ok_response())

@@ -36,7 +36,7 @@ impl WatchResponseWriter {
     /// Writes the response until the watch ends or the client disconnects.
     async fn run(mut self, env: Platform, mut stream: Box<dyn ByteStream>) {
         if let Err(error) = self.write_all(&env, &mut stream).await {
-            log::debug!(%error, "a watch ended early");
+            log::debug!(%error, "watch stream closed with an error");
             if error.kind() == io::ErrorKind::TimedOut {
                 self.watcher.record_stall();
             }

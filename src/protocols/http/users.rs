@@ -64,7 +64,7 @@ enum ParsedUserChange {
 }
 
 fn parse_change(change: Change, now: Duration) -> Result<ParsedUserChange, String> {
-    let token = |digits: String| parse_sha256_hex(&digits).ok_or("token-sha256: 64 hexadecimal digits are valid");
+    let token = |digits: String| parse_sha256_hex(&digits).ok_or("token-sha256: expected 64 hexadecimal digits");
     Ok(match change {
         Change::Remove { name } => ParsedUserChange::PutOrRemove(name, None),
         Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup } => {
@@ -74,7 +74,7 @@ fn parse_change(change: Change, now: Duration) -> Result<ParsedUserChange, Strin
             let is_shared = users::is_shared_keyspace(&name, keyspace.as_deref());
             let prefixes_apply = prefixes_apply.unwrap_or(is_shared);
             if prefixes_apply && !is_shared {
-                return Err("prefixes-apply: the keyspace of another user is needed".into());
+                return Err("prefixes-apply: requires the keyspace of another user".into());
             }
             let user = User::new(name.clone(), token(token_hash)?, to_stored_role(role), grants(read, write));
             ParsedUserChange::PutOrRemove(name, Some(User { may_back_up: backup, keyspace, prefixes_apply, ..user }))

@@ -26,7 +26,7 @@ pub(super) async fn begin(gateway: Admin, body: Body) -> Result<Response, ApiErr
 
 fn require_registered(gateway: &Gateway) -> Result<(), ApiError> {
     if gateway.cluster_version().is_none() {
-        return Err(Error::new(Cause::Starting, "this node has not heard of Prophet yet").into());
+        return Err(Error::new(Cause::Starting, "this node has not registered with Prophet yet").into());
     }
     Ok(())
 }

@@ -45,7 +45,7 @@ impl WriteOptions {
         let session = ClientSession::from_headers(headers)?;
         // A session stores one result per write, but a condition with several ETags may need several attempts.
         if session.is_some() && !conditions.need_only_one_attempt() {
-            let reason = "client-session: if-match with one ETag or *, and if-none-match: * are valid in a session";
+            let reason = "client-session: a session supports only if-match with one ETag or *, and if-none-match: *";
             return Err(ApiError::bad_request("", reason));
         }
         Ok(WriteOptions { conditions, ttl, idempotency_key: name.filter(|_| session.is_none()), session })
@@ -86,7 +86,7 @@ impl WriteOptions {
                     if is_done { key_response(name, Ok(()), false) } else { precondition_failed(name, version) };
                 return Ok((version.map(|version| [(header::ETAG, format_etag(version))]), response).into_response());
             };
-            assert!(self.session.is_none(), "a further try would leave its session");
+            assert!(self.session.is_none(), "a write in a client session must need only one attempt");
             if attempt == ATTEMPTS_MAX || gateway.env.now() >= deadline {
                 break;
             }

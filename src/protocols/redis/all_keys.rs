@@ -91,7 +91,9 @@ pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceS
         let keys;
         (keys, next) = scan_page(gateway, None, start, PAGE_ROWS.get()).await?;
         for key in keys {
-            sample.extend((count % stride == 0).then_some(key));
+            if count % stride == 0 {
+                sample.push(key);
+            }
             count += 1;
             if sample.len() > TTL_SAMPLES_MAX {
                 sample = sample.into_iter().step_by(2).collect();
@@ -131,7 +133,7 @@ impl KeyFilter for MatchingKeys<'_> {
     fn reserve_memory(&self, keys: usize, bytes: usize) -> Result<(), Error> {
         let bytes = bytes + keys * KEY_OVERHEAD_BYTES;
         if bytes > KEYS_BYTES_MAX.min(self.batch.gateway.budget.responses.size()) {
-            return Err(Error::invalid("too many keys match; SCAN finds them in parts"));
+            return Err(Error::invalid("too many keys match; use SCAN instead"));
         }
         let mut memory = lock(&self.memory);
         if let Ok(reservation) = &mut *memory
@@ -147,7 +149,7 @@ impl KeyFilter for MatchingKeys<'_> {
 pub(super) async fn keys(batch: &CommandBatch, pattern: &GlobPattern) -> Result<ReservedReply, CommandError> {
     let matching = MatchingKeys { batch, pattern, memory: Mutex::new(Ok(Reservation::default())) };
     let found = batch.gateway.all_keys(pattern.range(batch.gateway.limits.key_bytes_max), &matching).await;
-    let memory = matching.memory.into_inner().expect("no holder panics")?;
+    let memory = matching.memory.into_inner().expect("lock poisoned")?;
     let keys = found?.into_iter().map(empty_key::to_client_key).map(Reply::Text);
     Ok(ReservedReply { reply: Reply::List(keys.collect()), memory })
 }

@@ -180,7 +180,7 @@ impl CommandBatch {
     pub fn ensure_port_open(&self) -> Result<(), Error> {
         if self.is_port_closing {
             let cause = if self.gateway.status.is_stopping() { Cause::Stopping } else { Cause::Unavailable };
-            return Err(Error::new(cause, "this node closes its Redis port; connect to another node"));
+            return Err(Error::new(cause, "this node is closing its Redis port; connect to another node"));
         }
         Ok(())
     }

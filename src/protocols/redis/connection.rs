@@ -97,7 +97,7 @@ async fn run(shared: Arc<ServerState>, gateway: Gateway, connection: Connection)
             socket.push_reply(Reply::Error(format!("ERR {reason}")).into(), 2);
             let _ = socket.flush().await;
         }
-        log::debug!(%reason, "a Redis connection ended early");
+        log::debug!(%reason, "Redis connection closed with an error");
     }
     // Free the session's memory and its `CLIENT LIST` entry now, since closing may wait for the client.
     drop(session);

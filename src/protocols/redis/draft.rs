@@ -36,7 +36,7 @@ impl ReplyCombiner {
     pub fn merge(self, mut replies: Vec<Reply>) -> Reply {
         let number = |reply: &Reply| if let Reply::Number(number) = reply { *number } else { 0 };
         match self {
-            ReplyCombiner::One => replies.pop().expect("a command has a reply"),
+            ReplyCombiner::One => replies.pop().expect("a single-key command has one reply"),
             ReplyCombiner::List => Reply::List(replies),
             ReplyCombiner::Sum => Reply::Number(replies.iter().map(number).sum()),
             ReplyCombiner::Ok => Reply::OK,
@@ -214,7 +214,7 @@ impl TxnDraft {
     }
 
     fn edit<T>(&mut self, key: &Bytes, edit: impl FnOnce(&mut WorkingKey) -> T) -> T {
-        let working_key = self.working_keys.get_mut(key).expect("a draft has all keys of its commands");
+        let working_key = self.working_keys.get_mut(key).expect("the working copy contains every key that its commands use");
         self.written_bytes -= working_key.written_bytes();
         let result = edit(working_key);
         self.written_bytes += working_key.written_bytes();

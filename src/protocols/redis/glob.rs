@@ -28,7 +28,7 @@ pub(super) struct GlobPattern {
 impl GlobPattern {
     pub fn new(mut pattern: &[u8]) -> Result<GlobPattern, Error> {
         if pattern.len() > BYTES_MAX {
-            return Err(Error::invalid(format!("pattern: {} bytes; 0 to {BYTES_MAX} are valid", pattern.len())));
+            return Err(Error::invalid(format!("pattern: {} bytes; the maximum is {BYTES_MAX}", pattern.len())));
         }
         let words = pattern.len() / 64 + 1;
         let mut elements = 0;

@@ -114,7 +114,7 @@ pub(super) fn check_database(text: &Bytes) -> Result<(), String> {
 impl CommandArgs<'_> {
     /// Splits the arguments into the first `N` and the options that follow.
     fn split<const N: usize>(&self) -> (&[Bytes; N], &[Bytes]) {
-        self.args.split_first_chunk().expect("the number of arguments is checked")
+        self.args.split_first_chunk().expect("the number of arguments was already checked")
     }
 
     /// Parses a command on keys. Returns `None` for any other command.

@@ -333,7 +333,7 @@ impl Session {
                 batch.error_reply(&Error::from(PoolExhausted))
             }
             _ => {
-                let queue = self.queue.as_mut().expect("the caller has looked");
+                let queue = self.queue.as_mut().expect("enqueue is only called inside MULTI");
                 if queue.push(command, self.gateway.limits.body_bytes_max) {
                     return Reply::status("QUEUED");
                 }
@@ -602,5 +602,5 @@ impl Session {
 }
 
 fn name_too_long(name: &Bytes) -> Reply {
-    Reply::Error(format!("ERR name: {} bytes; 0 to {NAME_BYTES_MAX} are valid", name.len()))
+    Reply::Error(format!("ERR name: {} bytes; the maximum is {NAME_BYTES_MAX}", name.len()))
 }

@@ -97,7 +97,7 @@ impl Socket {
     /// Reads into `input` even if the port is closing, and returns whether any bytes arrived within
     /// [`PIPELINE_GAP_MAX`].
     pub async fn read_with_short_timeout(&mut self) -> bool {
-        assert!(self.read_ahead_chunks.is_empty(), "earlier bytes are taken first");
+        assert!(self.read_ahead_chunks.is_empty(), "read-ahead chunks must be consumed before reading from the socket");
         self.input.reserve(READ_BYTES);
         matches!(
             within(&self.gateway.env, PIPELINE_GAP_MAX, self.connection.stream.read_buf(&mut self.input)).await,
@@ -178,7 +178,7 @@ async fn read_ahead(
         }
         ahead.push_back((BytesMut::with_capacity(READ_BYTES), memory));
     }
-    let (bytes, _) = ahead.back_mut().expect("there is one by now");
+    let (bytes, _) = ahead.back_mut().expect("a chunk was pushed above");
     if from.read_buf(bytes).await? == 0 {
         std::future::pending::<()>().await;
     }

@@ -107,7 +107,7 @@ impl CommandBatch {
         let transaction = Transaction { txn_commands: vec![txn_command], watched: ObservedKeys::new(), reply_bytes_max };
         let ReservedReply { reply, memory } = self.transact(&transaction).await?;
         let reply = if let Reply::List(mut replies) = reply { replies.pop() } else { None };
-        Ok(ReservedReply { reply: reply.expect("a command without a watch has a reply"), memory })
+        Ok(ReservedReply { reply: reply.expect("a transaction without watched keys is never aborted"), memory })
     }
 
     /// Runs a transaction, and returns the list of its replies. If a watched key was written, returns nil and changes
@@ -137,7 +137,7 @@ impl CommandBatch {
             return Ok(());
         }
         let until = if max == KEYS_MAX { " until the upgrade of the cluster is final" } else { "" };
-        Err(Error::invalid(format!("nothing is done: a transaction has {count} keys; {max} are valid{until}")))
+        Err(Error::invalid(format!("nothing is done: a transaction has {count} keys; the maximum is {max}{until}")))
     }
 
     /// Runs a transaction that may write. The replies are charged to `memory`.
@@ -169,7 +169,7 @@ impl CommandBatch {
                 }
                 let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
                 let ObservedKey { found, revision, .. } =
-                    observed.remove(&key).expect("only a key that was read is changed");
+                    observed.remove(&key).expect("every changed key was read first");
                 let version = found.map(|found| found.version);
                 // The commands created the key and deleted it again. Take the lock, since a plain delete of a missing
                 // key would leave no trace for `WATCH`.
@@ -204,7 +204,7 @@ impl CommandBatch {
                 return Ok(outcome.replies);
             }
         }
-        Err(Error::new(Cause::Contended, "other clients write to this key all the time").into())
+        Err(Error::new(Cause::Contended, "too many conflicts with concurrent writes to this key").into())
     }
 
     /// Compiles all commands into one `Program` (a conditional transaction that the shards evaluate themselves).
@@ -243,7 +243,7 @@ impl CommandBatch {
                 combine.merge(parts.iter().map(|(_, command)| command.step_reply(results.next())).collect())
             }
             TxnCommand::Replied(reply) => reply.clone(),
-            _ => unreachable!("no program has such a command"),
+            _ => unreachable!("compile_program rejects this kind of command"),
         };
         Ok(ran.conditions_held.then(|| transaction.txn_commands.iter().map(reply).collect()))
     }
@@ -366,7 +366,7 @@ fn evaluate_commands(
 }
 
 pub(super) fn replies_too_long(bytes_max: usize) -> Error {
-    Error::invalid(format!("the replies would be too long: {bytes_max} bytes are valid"))
+    Error::invalid(format!("the replies would be too long: the maximum is {bytes_max} bytes"))
 }
 
 /// Converts a change into the equivalent edit and TTL.

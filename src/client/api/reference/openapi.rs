@@ -71,7 +71,7 @@ impl OpenApiBuilder {
         let mut schemas = self.responses.take_definitions(true);
         for (name, schema) in self.requests.take_definitions(true) {
             let other = schemas.insert(name.clone(), schema.clone());
-            assert!(other.is_none_or(|other| other == schema), "a request and an answer have different {name}s");
+            assert!(other.is_none_or(|other| other == schema), "schema {name} differs between requests and responses");
         }
         json!({
             "openapi": "3.1.0",

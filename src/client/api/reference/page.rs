@@ -114,7 +114,9 @@ impl<'a> Page<'a> {
     /// Describes the type of `schema` in words, with a link if it is a named schema.
     fn type_name(&mut self, schema: &'a Value) -> String {
         if let Some(name) = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()) {
-            self.unwritten.extend(self.linked.insert(name).then_some(name));
+            if self.linked.insert(name) {
+                self.unwritten.push(name);
+            }
             return format!("[{name}](#{})", name.to_lowercase());
         }
         let kinds: Vec<_> = match (&schema["anyOf"], &schema["type"]) {
@@ -153,7 +155,7 @@ fn name(name: &str, is_required: bool) -> String {
 
 /// Returns `value` as a string. Panics if it is missing, so that no field goes undocumented.
 fn text(value: &Value) -> &str {
-    value.as_str().expect("each part of the description has its text")
+    value.as_str().expect("every item in the OpenAPI document has a description")
 }
 
 fn list(value: &Value) -> &[Value] {

@@ -169,7 +169,7 @@ impl Event {
         for text in ["event: ", self.name(), "\ndata: "] {
             lines.extend_from_slice(text.as_bytes());
         }
-        serde_json::to_writer(&mut lines, &self.data()).expect("a vector takes all bytes");
+        serde_json::to_writer(&mut lines, &self.data()).expect("writing to a Vec cannot fail");
         lines.push(b'\n');
         lines
     }
@@ -251,7 +251,7 @@ impl Parser {
         let Some(found) = self.buffer[self.search_offset..].windows(2).position(|pair| pair == b"\n\n") else {
             self.search_offset = self.buffer.len().saturating_sub(1).max(self.consumed);
             let is_too_long = self.buffer.len() - self.consumed > EVENT_BYTES_MAX;
-            return if is_too_long { Err("an event of the watch has no end".into()) } else { Ok(None) };
+            return if is_too_long { Err("a watch event exceeds the size limit".into()) } else { Ok(None) };
         };
         let lines = self.consumed..self.search_offset + found;
         self.consumed = lines.end + 2;

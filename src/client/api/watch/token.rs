@@ -24,7 +24,7 @@ const SHORT_TOKEN_BYTES_MAX: Threshold<usize> = threshold!("short-token-bytes", 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
     /// The token's checksum or content is invalid.
-    #[error("the token is cut off or altered; the whole id of an event is valid")]
+    #[error("the token is cut off or altered; pass the whole id of an event")]
     Corrupt,
     /// The token has a newer format than this build supports.
     #[error("the token was made by a newer build")]
@@ -173,7 +173,7 @@ impl Position {
 pub fn seal(format: u8, content: &impl Serialize) -> String {
     let mut bytes = Vec::with_capacity(96);
     bytes.push(format);
-    postcard::to_extend(content, &mut bytes).expect("a vector takes all bytes");
+    postcard::to_extend(content, &mut bytes).expect("writing to a Vec cannot fail");
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     BASE64_URL_SAFE_NO_PAD.encode(bytes)
 }

@@ -63,8 +63,8 @@ impl BatchParser<'_> {
         let edit = match (op, self.field_bytes("value", value, value_base64)?) {
             (PartKind::Set, Some(value)) => Edit::Put(value),
             (PartKind::Set, None) => return Err(bad_request("the field value is missing")),
-            (_, Some(_)) => return Err(bad_request("value: only set takes it")),
-            (_, None) if ttl.is_some() => return Err(bad_request("ttl: only set takes it")),
+            (_, Some(_)) => return Err(bad_request("value: only allowed for set")),
+            (_, None) if ttl.is_some() => return Err(bad_request("ttl: only allowed for set")),
             (PartKind::Delete, None) => Edit::Remove,
             (PartKind::Get, None) => {
                 if [&if_match, &if_none_match, &client_session, &idempotency_key].iter().any(|field| field.is_some()) {
@@ -78,7 +78,7 @@ impl BatchParser<'_> {
         let when = condition(if_match, if_none_match)?;
         let write = Write { when, ttl, detail: WriteDetail::Version, ..Write::plain(key, edit) };
         if idempotency_key.as_ref().is_some_and(|Text(name)| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&name.len())) {
-            return Err(bad_request(format!("idempotency-key: 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes are valid")));
+            return Err(bad_request(format!("idempotency-key: must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes long")));
         }
         // Derive the write id as `/kv/KEY` does, so that a write can be retried through either route.
         Ok(Op::Write(match (client_session, idempotency_key) {
@@ -131,13 +131,13 @@ fn condition(if_match: Option<Text<'_>>, if_none_match: Option<Text<'_>>) -> Res
         (None, None) => Ok(When::Always),
         (Some(_), Some(_)) => Err(bad_request("if-match and if-none-match exclude each other")),
         (None, Some("*")) => Ok(When::Absent),
-        (None, Some(_)) => Err(bad_request("if-none-match: only * is valid in a batch")),
+        (None, Some(_)) => Err(bad_request("if-none-match: only * is supported in a batch")),
         (Some("*"), None) => Ok(When::Present),
         (Some(tag), None) => {
             // Accept quotes around the version, since a client may have copied it from an `ETag` of `/kv/KEY`.
             let digits = tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(tag);
             let version = digits.parse().ok().filter(|version: &u64| version.to_string() == digits);
-            version.map(When::Version).ok_or_else(|| bad_request("if-match: a version or * is valid"))
+            version.map(When::Version).ok_or_else(|| bad_request("if-match: expected a version or *"))
         }
     }
 }

@@ -49,7 +49,7 @@ impl Conditions {
             }
             (None, _) if headers.contains_key(header::IF_UNMODIFIED_SINCE) => Err(ApiError::bad_request(
                 "",
-                "if-unmodified-since: keys have no dates; if-match with an ETag is valid",
+                "if-unmodified-since: keys have no dates; use if-match with an ETag instead",
             )),
             (if_match, if_none_match) => Ok(Conditions { if_match, if_none_match }),
         }
@@ -134,7 +134,7 @@ impl EtagList {
         }
         let mut versions = BTreeSet::new();
         for line in lines {
-            let reason = || format!("{name}: {line:?} is not an ETag; ETags of reads with their quotes, or * are valid");
+            let reason = || format!("{name}: {line:?} is not an ETag; expected * or quoted ETags, as returned by a read");
             let tags = parse_etags(line.as_bytes()).ok_or_else(|| ApiError::bad_request("", reason()))?;
             let comparable = tags.into_iter().filter(|(is_weak, _)| !is_weak || name == header::IF_NONE_MATCH);
             versions.extend(comparable.filter_map(|(_, tag)| version(tag)));

@@ -33,17 +33,17 @@ pub fn check(head: &Parts, limits: &Limits) -> Result<(), ApiError> {
         return Err(body_too_long(limits));
     }
     if !header_has_only(headers, &header::TRANSFER_ENCODING, &["chunked", "identity"]) {
-        return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "", "transfer-encoding: chunked is valid"));
+        return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "", "transfer-encoding: only chunked is supported"));
     }
     if !header_has_only(headers, &header::EXPECT, &["", "100-continue"]) {
-        return Err(ApiError::new(StatusCode::EXPECTATION_FAILED, "", "expect: 100-continue is valid"));
+        return Err(ApiError::new(StatusCode::EXPECTATION_FAILED, "", "expect: only 100-continue is supported"));
     }
     if is_read(&head.method) { Ok(()) } else { check_write(head) }
 }
 
 fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiError> {
     if method != Method::DELETE && !header_has_only(headers, &header::CONTENT_ENCODING, &IDENTITY_ENCODINGS) {
-        let reason = "content-encoding: a node decodes no body; without this header a value is stored as it is sent";
+        let reason = "content-encoding: encoded bodies are not supported; omit this header to store the value as sent";
         return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "", reason));
     }
     reject_headers(
@@ -67,7 +67,7 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
     }
     // Reject a body: a client might send a range in it, but a consistent snapshot always covers all keys.
     if path == "/cuts" && content_length(headers).is_some_and(|bytes| bytes > "null".len()) {
-        return Err(ApiError::bad_request("", format!("{method} {path} takes no body; a cut has all keys")));
+        return Err(ApiError::bad_request("", format!("{method} {path} takes no body; a snapshot always covers all keys")));
     }
     let takes_parameters = path == "/export" || method == Method::DELETE && path == "/cuts";
     if !takes_parameters && uri.query().is_some_and(|query| !query.is_empty()) {

@@ -33,7 +33,7 @@ pub fn parse_watch_query(uri: &Uri) -> Result<Watch, ApiError> {
             "token" => &mut watch.token,
             "list" => {
                 watch.list =
-                    Some(value.parse().map_err(|_| bad_request(format!("list={value}: true or false are valid")))?);
+                    Some(value.parse().map_err(|_| bad_request(format!("list={value}: expected true or false")))?);
                 continue;
             }
             other => {
@@ -69,11 +69,11 @@ pub fn watch_start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result
     };
     let (token, abridged) = AbridgedToken::decode(token).map_err(|error| bad_request(error.to_string()))?;
     if range.is_some_and(|range| range.start != token.start || range.end != token.end) {
-        return Err(bad_request("the token is of a watch of other keys; it needs no key, prefix or range beside it"));
+        return Err(bad_request("the token belongs to a watch of other keys; omit key, prefix and range when resuming"));
     }
     if watch.list.is_some_and(|lists| lists != token.has_initial_list) {
         return Err(bad_request(format!(
-            "the token is of a watch with list={}; it needs no list beside it",
+            "the token belongs to a watch with list={}; omit list when resuming",
             token.has_initial_list
         )));
     }
@@ -90,7 +90,7 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
         return Err(bad_request(format!("{LAST_EVENT_ID} is given twice")));
     }
     let id = id.filter(|id| !id.is_empty()).map(|id| id.to_str()).transpose();
-    id.map_err(|_| bad_request(format!("{LAST_EVENT_ID}: the id of an event is valid")))
+    id.map_err(|_| bad_request(format!("{LAST_EVENT_ID}: expected the id of an event")))
 }
 
 /// Returns the range that a `POST /delete-range` request deletes. Rejects empty fields, so that an unset variable in a
@@ -151,7 +151,7 @@ pub fn field_bytes(
     // Allow `end` one extra byte, so that a range can include a maximum-length key.
     let max = limits.key_bytes_max + usize::from(name == "end");
     match bytes.as_ref().map(Vec::len).filter(|length| *length > max) {
-        Some(length) => Err(bad_request(format!("{name}: {length} bytes; at most {max} are valid"))),
+        Some(length) => Err(bad_request(format!("{name}: {length} bytes; the maximum is {max}"))),
         None => Ok(bytes),
     }
 }

@@ -112,7 +112,7 @@ fn value(value: Bytes, limits: &Limits) -> Result<Bytes, ApiError> {
 
 fn version(digits: &str) -> Result<u64, ApiError> {
     let version = digits.parse().ok().filter(|version: &u64| version.to_string() == digits);
-    version.ok_or_else(|| bad_request("version: the digits of an ETag are valid, without its quotes"))
+    version.ok_or_else(|| bad_request("version: expected the digits of an ETag, without its quotes"))
 }
 
 fn step_ttl(ttl: &str) -> Result<Ttl, ApiError> {

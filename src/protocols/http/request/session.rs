@@ -41,7 +41,7 @@ impl ClientSession {
             }
             _ => {
                 let valid = format!("a name of 1 to {NAME_BYTES_MAX} ASCII characters, a space and a number above 0");
-                Err(ApiError::bad_request("", format!("{CLIENT_SESSION}: {valid} are valid, such as \"7c1f0a52 1\"")))
+                Err(ApiError::bad_request("", format!("{CLIENT_SESSION}: expected {valid}, such as \"7c1f0a52 1\"")))
             }
         }
     }
@@ -51,7 +51,7 @@ impl ClientSession {
     pub fn sequence(&self, caller: &Caller, unix_time: Duration) -> Result<Sequence, ApiError> {
         let max = unix_time.as_micros() as u64 + SEQUENCE_AHEAD_MAX;
         if self.number > max {
-            let valid = format!("numbers up to {max} are valid, such as the Unix time in microseconds");
+            let valid = format!("the number must be at most {max}; use the Unix time in microseconds, for example");
             return Err(ApiError::bad_request("", format!("{CLIENT_SESSION}: {valid}")));
         }
         Ok(Sequence::new(caller.name(), self.name.as_bytes(), self.number))

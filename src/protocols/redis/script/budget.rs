@@ -57,7 +57,7 @@ impl ScriptBudget {
     /// Aborts the transaction, and returns the Lua error that terminates the script. Only the first reason is kept.
     pub fn abort(&self, reason: String) -> mlua::Error {
         self.abort_reason.borrow_mut().get_or_insert(reason);
-        mlua::Error::runtime("the script is ended")
+        mlua::Error::runtime("the script was aborted")
     }
 
     pub fn abort_out_of_memory(&self) -> mlua::Error {

@@ -92,7 +92,7 @@ impl ScriptThreads {
         work: impl FnOnce(ScriptBudget) -> T + Send + 'static,
     ) -> Result<T, CommandError> {
         let run_with_permit = async {
-            let permit = self.0.clone().acquire_owned().await.expect("the line is never closed");
+            let permit = self.0.clone().acquire_owned().await.expect("the semaphore is never closed");
             let gateway = batch.gateway.clone();
             let rng = batch.gateway.env.rng();
             let work = move || {
@@ -113,7 +113,7 @@ impl Default for Scripts {
 
 impl Scripts {
     fn caches(&self) -> MutexGuard<'_, ScriptCaches> {
-        self.caches.lock().expect("no holder panics")
+        self.caches.lock().expect("lock poisoned")
     }
 
     /// Returns the number of cached scripts, and their total size in bytes.
@@ -185,7 +185,7 @@ impl Scripts {
         batch: &CommandBatch,
     ) -> Result<Result<String, String>, CommandError> {
         if source.len() > SOURCE_BYTES_MAX {
-            return Ok(Err(format!("ERR script: {} bytes; 0 to {SOURCE_BYTES_MAX} are valid", source.len())));
+            return Ok(Err(format!("ERR script: {} bytes; the maximum is {SOURCE_BYTES_MAX}", source.len())));
         }
         let sha = sha1_hex(source);
         // Compare the sources too, since SHA-1 hashes can collide. The script that was cached first keeps the hash.

@@ -138,7 +138,7 @@ fn host(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) -> mlua::Result<T
     })?;
     functions.add("log", |_, _, text: LuaString| {
         // Log at debug level only. At a higher level, any client could fill the node's log.
-        log::debug!(text = printable_prefix(&text.as_bytes(), QUOTED_BYTES_MAX), "a script logs");
+        log::debug!(text = printable_prefix(&text.as_bytes(), QUOTED_BYTES_MAX), "log message from a Lua script");
         Ok(())
     })?;
     Ok(host)
