@@ -25,10 +25,10 @@ pub fn check(file: Option<PathBuf>, flags: &ConfigFlags, lists_all: bool) -> Exi
     let switched =
         if file.as_deref() == Some("-".as_ref()) { Ok(None) } else { run_as::exec_as_user(&config.dir_data) };
     let runtime = super::runtime();
-    let mut found = runtime.block_on(preflight(&config));
+    let mut report = runtime.block_on(preflight(&config));
     match switched {
-        Ok(warning) => found.warnings.extend(warning),
-        Err(error) => found.errors.push(error),
+        Ok(warning) => report.warnings.extend(warning),
+        Err(error) => report.errors.push(error),
     }
     // Do not wait for the runtime's threads: one may still be blocked in a DNS lookup.
     runtime.shutdown_background();
@@ -44,12 +44,12 @@ pub fn check(file: Option<PathBuf>, flags: &ConfigFlags, lists_all: bool) -> Exi
         }
     }
     warnings.iter().for_each(|it| eprintln!("{}: {it}", if it.is_mistake() { "error" } else { "warning" }));
-    found.warnings.iter().for_each(|warning| eprintln!("warning: {file}: {warning}"));
-    found.errors.iter().for_each(|error| eprintln!("error: {file}: {error}"));
-    if !found.errors.is_empty() || warnings.iter().any(Warning::is_mistake) {
+    report.warnings.iter().for_each(|warning| eprintln!("warning: {file}: {warning}"));
+    report.errors.iter().for_each(|error| eprintln!("error: {file}: {error}"));
+    if !report.errors.is_empty() || warnings.iter().any(Warning::is_mistake) {
         return ExitCode::FAILURE;
     }
-    print(&format!("{file}: valid, {} warning(s)\n", warnings.len() + found.warnings.len()))
+    print(&format!("{file}: valid, {} warning(s)\n", warnings.len() + report.warnings.len()))
 }
 
 /// Runs `config default`, which prints a configuration file with every key, its default and its description.

@@ -35,8 +35,8 @@ impl ConfigFlags {
         let chosen = data_dir::choose(&loaded.config.dir_data, super::is_in_image())?;
         let given = std::mem::replace(&mut loaded.config.dir_data, chosen.clone());
         if given != chosen && !given.as_os_str().is_empty() {
-            let why = format!("{given:?} is on no volume; this node keeps its data in {chosen:?}");
-            loaded.warnings.push(Warning::Ignored { file: "the configuration".into(), key: "dir-data".into(), why });
+            let reason = format!("{given:?} is on no volume; this node keeps its data in {chosen:?}");
+            loaded.warnings.push(Warning::Ignored { file: "the configuration".into(), key: "dir-data".into(), why: reason });
         }
         Ok(loaded)
     }

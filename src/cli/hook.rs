@@ -35,7 +35,7 @@ pub fn check(address: SocketAddr) -> Result<(), String> {
 }
 
 #[derive(Clone)]
-struct Hook {
+struct FaultHook {
     links: LinkFaults,
     last: Arc<Mutex<Command>>,
 }
@@ -48,7 +48,7 @@ pub async fn open(
     config: &Config,
     stop: StopSignal,
 ) -> std::io::Result<()> {
-    let hook = Hook { links: links.clone(), last: Arc::default() };
+    let hook = FaultHook { links: links.clone(), last: Arc::default() };
     let app = Router::new().route("/cuts", get(last_command).post(apply_command)).with_state(hook);
     let app = app.route("/panic", post(panic).with_state(env.clone()));
     let serving = matrixkv_node::port::serve_tool(&env, &address.to_string(), Arc::new(app), config, stop).await?;
@@ -68,12 +68,12 @@ async fn panic(State(env): State<Platform>) {
     env.spawn("on purpose", async { panic!("a panic that the fault hook ordered") });
 }
 
-async fn last_command(State(hook): State<Hook>) -> String {
+async fn last_command(State(hook): State<FaultHook>) -> String {
     let last = hook.last.lock().expect("no holder panics");
     serde_json::to_string(&*last).expect("a command is JSON")
 }
 
-async fn apply_command(State(hook): State<Hook>, body: Bytes) -> (StatusCode, String) {
+async fn apply_command(State(hook): State<FaultHook>, body: Bytes) -> (StatusCode, String) {
     let command: Command = match serde_json::from_slice(&body) {
         Ok(command) => command,
         Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")),
@@ -84,7 +84,7 @@ async fn apply_command(State(hook): State<Hook>, body: Bytes) -> (StatusCode, St
             *last = command;
             (StatusCode::OK, "{}\n".into())
         }
-        Err(why) => (StatusCode::CONFLICT, format!("{why}\n")),
+        Err(message) => (StatusCode::CONFLICT, format!("{message}\n")),
     }
 }
 
@@ -102,13 +102,13 @@ mod tests {
 
     #[tokio::test]
     async fn valid_commands_are_applied_and_invalid_ones_rejected() {
-        let hook = Hook { links: LinkFaults::default(), last: Arc::default() };
+        let hook = FaultHook { links: LinkFaults::default(), last: Arc::default() };
         let post = |body: &'static str| apply_command(State(hook.clone()), Bytes::from_static(body.as_bytes()));
         assert_eq!(post("{\"number\":1,\"cuts\":{\"a:1\":{\"out\":true}}}").await.0, StatusCode::OK);
-        let (status, why) = post("{\"number\":2,\"cuts\":{\"a:1\":{\"up\":true}}}").await;
-        assert!(status == StatusCode::BAD_REQUEST && why.contains("up"), "{status}: {why}");
-        let (status, why) = post("{\"number\":1}").await;
-        assert!(status == StatusCode::CONFLICT && why.contains("must be above 1"), "{status}: {why}");
+        let (status, message) = post("{\"number\":2,\"cuts\":{\"a:1\":{\"up\":true}}}").await;
+        assert!(status == StatusCode::BAD_REQUEST && message.contains("up"), "{status}: {message}");
+        let (status, message) = post("{\"number\":1}").await;
+        assert!(status == StatusCode::CONFLICT && message.contains("must be above 1"), "{status}: {message}");
         let last = last_command(State(hook.clone())).await;
         assert_eq!(last, "{\"number\":1,\"cuts\":{\"a:1\":{\"out\":true,\"in\":false}},\"reset\":[]}");
     }

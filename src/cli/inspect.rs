@@ -40,11 +40,11 @@ pub struct InspectArgs {
 pub fn inspect(args: &InspectArgs) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("the system has threads");
     let _inside = runtime.enter();
-    let found = match inspect_or_dump(&args.dir, args.rows) {
-        Ok(Some(found)) => found,
+    let inspection = match inspect_or_dump(&args.dir, args.rows) {
+        Ok(Some(inspection)) => inspection,
         Ok(None) => return ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("matrixkv: {why}");
+        Err(error) => {
+            eprintln!("matrixkv: {error}");
             return ExitCode::FAILURE;
         }
     };
@@ -58,8 +58,8 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         garbage_rows,
         unowned_rows,
         ..
-    } = found;
-    let Inspection { installing, installing_rows, orphaned_range_rows, .. } = found;
+    } = inspection;
+    let Inspection { installing, installing_rows, orphaned_range_rows, .. } = inspection;
     println!("replicas  {replicas} with data, {awaiting_snapshot} that wait for a snapshot; {tombstones} tombstones");
     println!("rows      {rows} of replicas ({}), {unowned_rows} without an owner", BinaryBytes(bytes));
     if installing > 0 {
@@ -69,15 +69,15 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         println!("kept      {orphaned_range_rows} rows of former replicas, which may be the last copy of their keys");
     }
     println!("to sweep  {garbage_rows} rows in {garbage_ranges} ranges of destroyed replicas");
-    found.faults.iter().for_each(|fault| println!("FAULT     {fault}"));
-    if found.faults_omitted > 0 {
-        println!("FAULT     and {} more", found.faults_omitted);
+    inspection.faults.iter().for_each(|fault| println!("FAULT     {fault}"));
+    if inspection.faults_omitted > 0 {
+        println!("FAULT     and {} more", inspection.faults_omitted);
     }
     if args.swept && garbage_ranges > 0 {
         println!("FAULT     some garbage is not swept");
         return ExitCode::FAILURE;
     }
-    if found.faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if inspection.faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Checks the data directory or quarantined file at `given`. If `prints_rows` is set, dumps its rows and returns `None`
@@ -103,8 +103,8 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
         Err(EngineError::CorruptFile(..)) if prints_rows => {
             return print_salvage(given, || Salvage::open(new_disk, &path)).map(|()| None);
         }
-        Err(EngineError::CorruptFile(_, why)) => {
-            return Err(format!("{} cannot be opened: {why}; --rows prints what can be read", path.display()));
+        Err(EngineError::CorruptFile(_, reason)) => {
+            return Err(format!("{} cannot be opened: {reason}; --rows prints what can be read", path.display()));
         }
         opened => opened.map_err(|error| error.to_string())?,
     };
@@ -149,7 +149,7 @@ fn print_rows(
 ) -> Result<(), String> {
     let mut out = BufWriter::new(stdout().lock());
     let mut written = writeln!(out, "{FIRST_LINE} of {}", dir.display());
-    let mut lacks = usize::from(outdated.is_some());
+    let mut unreadable = usize::from(outdated.is_some());
     if let Some(KeyRange { start, end }) = outdated {
         let start = escape(&start);
         let end = escape(&end);
@@ -158,7 +158,7 @@ fn print_rows(
     }
     let mut ttl_lines = TtlLines::default();
     let read = store::rescue_reopening(open, |row| {
-        lacks += usize::from(matches!(row, RescuedItem::Corrupt(_) | RescuedItem::Gap(..)));
+        unreadable += usize::from(matches!(row, RescuedItem::Corrupt(_) | RescuedItem::Gap(..)));
         let line = match &row {
             RescuedItem::Row(key, value, None) => format!("{}\t{}", escape(key), escape(value)),
             RescuedItem::Row(key, value, Some(RescuedTtl { millis, stamp })) => {
@@ -178,8 +178,8 @@ fn print_rows(
     });
     written.and_then(|()| out.flush()).map_err(|error| error.to_string())?;
     read.map_err(|error| format!("not all rows could be read: {error}"))?;
-    if lacks > 0 {
-        return Err(format!("not all rows could be read: {lacks} lines that begin with \"# damaged\" name their keys"));
+    if unreadable > 0 {
+        return Err(format!("not all rows could be read: {unreadable} lines that begin with \"# damaged\" name their keys"));
     }
     Ok(())
 }

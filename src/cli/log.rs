@@ -107,7 +107,7 @@ struct Writer<W> {
 impl<W: Write> Writer<W> {
     fn run(mut self, lines: &Receiver<Message>) {
         loop {
-            let message = match self.recent_lines.iter().map(|folded| folded.until).min() {
+            let message = match self.recent_lines.iter().map(|recent| recent.until).min() {
                 Some(until) => lines.recv_timeout(until.saturating_duration_since(Instant::now())),
                 None => lines.recv().map_err(|_| RecvTimeoutError::Disconnected),
             };
@@ -133,8 +133,8 @@ impl<W: Write> Writer<W> {
     fn suppress_repeat(&mut self, line: &[u8]) -> bool {
         let after_time = if self.format == Format::Json { b',' } else { b' ' };
         let text = line.iter().position(|byte| *byte == after_time).map_or(line, |end| &line[end..]);
-        if let Some(folded) = self.recent_lines.iter_mut().find(|folded| folded.text == text) {
-            folded.repeats += 1;
+        if let Some(recent) = self.recent_lines.iter_mut().find(|recent| recent.text == text) {
+            recent.repeats += 1;
             return true;
         }
         if self.recent_lines.len() < RECENT_LINES_MAX {
@@ -150,8 +150,8 @@ impl<W: Write> Writer<W> {
     /// Writes the repeat counts of the lines whose suppression window has expired at `now`, or of all lines if `now` is
     /// `None`.
     fn write_repeat_counts(&mut self, now: Option<Instant>) {
-        let is_over = |folded: &mut RecentLine| now.is_none_or(|now| folded.until <= now);
-        let over: Vec<_> = self.recent_lines.extract_if(.., is_over).filter(|folded| folded.repeats > 0).collect();
+        let is_over = |recent: &mut RecentLine| now.is_none_or(|now| recent.until <= now);
+        let over: Vec<_> = self.recent_lines.extract_if(.., is_over).filter(|recent| recent.repeats > 0).collect();
         for RecentLine { text, repeats, .. } in over {
             let start = match (self.format, repeats) {
                 (Format::Json, _) => format!("{{\"repeated\":{repeats}"),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn each_line_is_an_object_in_json() {
+    fn json_format_writes_one_object_per_line() {
         let output = MockOutput::default();
         let mut log = Log::new(output.clone(), Format::Json);
         log.set_node_name("a \"name\"");

@@ -99,7 +99,7 @@ pub fn default_to_local_node(args: &mut ctl::CtlArgs) {
     // Skip a node that read its configuration from standard input, which this process cannot access.
     let mut nodes = lines.filter(|cli| cli.command.is_none() && cli.node.cfg.as_deref() != Some("-".as_ref()));
     let Some(Ok((loaded, bound))) = nodes.next().map(|cli| cli.node.load()) else { return };
-    let Some(own) = own_node::OwnNode::new(&loaded.config, &bound) else { return };
+    let Some(own) = own_node::LocalNode::new(&loaded.config, &bound) else { return };
     args.node = vec![own.address];
     if args.secret.is_some() || args.ca.is_some() || args.cert.is_some() {
         return;

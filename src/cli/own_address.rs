@@ -12,7 +12,7 @@ const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The loopback address that Debian and Ubuntu assign to the machine's own host name in `/etc/hosts`.
 const DEBIAN_HOSTNAME_IP: [u8; 4] = [127, 0, 1, 1];
 
-const REMEDY: &str = "Give that name the machine's own address in /etc/hosts, or set bind to 0.0.0.0";
+const HOSTS_FILE_HINT: &str = "Give that name the machine's own address in /etc/hosts, or set bind to 0.0.0.0";
 
 /// Returns a warning that describes the likely mistake and its fix, or `None` if the addresses look right.
 pub async fn address_warning(config: &Config) -> Option<String> {
@@ -28,7 +28,7 @@ pub async fn address_warning(config: &Config) -> Option<String> {
     if is_elsewhere && is_loopback(&own) && own_name.parse::<IpAddr>().is_err() {
         return Some(format!(
             "{own_name} resolves to the loopback address {} here, where this node does not listen, so it cannot reach \
-             itself. {REMEDY}",
+             itself. {HOSTS_FILE_HINT}",
             own[0]
         ));
     }
@@ -57,7 +57,7 @@ pub async fn address_warning(config: &Config) -> Option<String> {
     (is_loopback(&bound) && found.iter().any(is_distant)).then(|| {
         format!(
             "{} resolves to the loopback address {} here, so this node listens where its peers cannot reach it. \
-             {REMEDY}",
+             {HOSTS_FILE_HINT}",
             host_name(&config.addr_raft),
             bound[0]
         )

@@ -17,15 +17,15 @@ pub fn command_lines() -> Vec<Vec<String>> {
 }
 
 /// The address and TLS files with which `ctl` can connect to the local node.
-pub struct OwnNode {
+pub struct LocalNode {
     pub address: String,
     pub tls: Option<TlsFiles>,
 }
 
-impl OwnNode {
+impl LocalNode {
     /// Derives the connection details from the node's configuration, and from the address `bound` on which its HTTP API
     /// listens.
-    pub fn new(config: &Config, bound: &str) -> Option<OwnNode> {
+    pub fn new(config: &Config, bound: &str) -> Option<LocalNode> {
         let security = config.security.clone();
         let tls = security.ca_path.map(|ca| TlsFiles { ca, own: security.cert_path.zip(security.key_path) });
         let (host, port) = bound.rsplit_once(':')?;
@@ -36,6 +36,6 @@ impl OwnNode {
             "0.0.0.0" | "[::]" => "127.0.0.1",
             host => host,
         };
-        Some(OwnNode { address: format!("{host}:{port}"), tls })
+        Some(LocalNode { address: format!("{host}:{port}"), tls })
     }
 }

@@ -35,31 +35,31 @@ pub struct PreflightReport {
 
 /// Checks a configuration against this machine.
 pub async fn preflight(config: &Config) -> PreflightReport {
-    let mut findings = PreflightReport::default();
-    findings.check_security(config).await;
-    findings.check_addresses(config).await;
-    findings.warnings.extend(own_address::address_warning(config).await);
-    findings.check_data_dir(config);
-    findings.warnings.extend(Mounts::read().volatility(&config.dir_data).map(|why| why.warning(&config.dir_data)));
-    findings
+    let mut report = PreflightReport::default();
+    report.check_security(config).await;
+    report.check_addresses(config).await;
+    report.warnings.extend(own_address::address_warning(config).await);
+    report.check_data_dir(config);
+    report.warnings.extend(Mounts::read().volatility(&config.dir_data).map(|volatility| volatility.warning(&config.dir_data)));
+    report
 }
 
 impl PreflightReport {
     /// Records a failure as a warning, because it may be specific to this machine, user or moment.
-    fn warn_of_local_failure(&mut self, why: String) {
-        self.warnings.push(format!("a start here and now would fail: {why}"));
+    fn warn_of_local_failure(&mut self, error: String) {
+        self.warnings.push(format!("a start here and now would fail: {error}"));
     }
 
     /// Checks the security settings. `--addr` is not part of the configuration, so its default is assumed.
     async fn check_security(&mut self, config: &Config) {
         let mut config = config.clone();
         config.http_address.get_or_insert_with(|| "127.0.0.1:8080".into());
-        match security::protect(&mut config).await {
+        match security::secure_ports(&mut config).await {
             Err(error) => self.errors.push(error),
             Ok(PortSecurity { warning: Some(warning), .. }) => self.warnings.push(warning),
             Ok(PortSecurity { tls: Some(_), .. }) => {
                 config.http_address = Some("0.0.0.0:8080".into());
-                let error = security::protect(&mut config).await.err();
+                let error = security::secure_ports(&mut config).await.err();
                 self.warnings.extend(error.map(|error| format!("it starts only with a loopback --addr, or {error}")));
             }
             Ok(_) => {}
@@ -73,7 +73,7 @@ impl PreflightReport {
         for (key, address, outcome) in join_all(tries).await {
             match outcome {
                 Ok(socket) => {
-                    let earlier = bound.iter().find(|(_, earlier)| collide(*earlier, socket));
+                    let earlier = bound.iter().find(|(_, earlier)| is_same_address(*earlier, socket));
                     let error = earlier.map(|(other, _)| format!("{key} = {address:?}: {other} has this address too"));
                     self.errors.extend(error);
                     bound.push((key, socket));
@@ -88,10 +88,10 @@ impl PreflightReport {
         let env = RealEnv::new().into_platform();
         let disk = ReadOnlyDisk::default();
         let usable = try_writing(dir).and_then(|()| disk.lock(&dir.join("LOCK")));
-        let why = |error: io::Error| format!("dir-data = {dir:?} cannot be used: {error}");
+        let describe = |error: io::Error| format!("dir-data = {dir:?} cannot be used: {error}");
         match usable {
             Ok(_lock) if dir.is_dir() => match node::data_dir_warning(&env, &disk, config) {
-                Ok(doubt) => self.warnings.extend(doubt),
+                Ok(warning) => self.warnings.extend(warning),
                 Err(error) => self.errors.push(error.to_string()),
             },
             Ok(_) => {}
@@ -99,10 +99,10 @@ impl PreflightReport {
                 self.warn_of_local_failure(format!("dir-data = {dir:?} is in use by a node"));
             }
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => match run_as::requested_ids() {
-                Ok(Some(_)) => self.warnings.push(format!("{}, unless a start as root hands it over", why(error))),
-                _ => self.warn_of_local_failure(why(error)),
+                Ok(Some(_)) => self.warnings.push(format!("{}, unless a start as root hands it over", describe(error))),
+                _ => self.warn_of_local_failure(describe(error)),
             },
-            Err(error) => self.errors.push(why(error)),
+            Err(error) => self.errors.push(describe(error)),
         }
     }
 }
@@ -115,7 +115,7 @@ async fn bind(address: &str) -> io::Result<SocketAddr> {
 
 /// Returns whether two socket addresses are the same. Validating the file cannot catch different spellings of one
 /// address, such as `localhost` and `127.0.0.1`.
-fn collide(one: SocketAddr, other: SocketAddr) -> bool {
+fn is_same_address(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() == other.port() && one.ip().to_canonical() == other.ip().to_canonical()
 }
 

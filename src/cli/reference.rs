@@ -8,7 +8,7 @@ use clap::{Arg, Command, CommandFactory};
 use self::generated::{cell, keep_current};
 use crate::cli::Cli;
 
-const HEAD: &str = "\
+const PAGE_HEADER: &str = "\
 <!-- Generated from src/ctl by `BLESS=1 cargo test --lib reference`. -->
 
 # `matrixkv ctl`
@@ -18,13 +18,13 @@ This page lists all commands of `matrixkv ctl` with their options, as `--help` d
 ";
 
 #[test]
-fn the_page_of_ctl_is_current() {
+fn ctl_reference_page_is_up_to_date() {
     let mut program = Cli::command();
     program.build();
     let ctl = program.find_subcommand("ctl").unwrap();
     let mut commands = Vec::new();
     collect(ctl, "", &mut commands);
-    let mut page = format!("{HEAD}\n{}\n\n| command | purpose |\n|---|---|\n", ctl.get_after_help().unwrap());
+    let mut page = format!("{PAGE_HEADER}\n{}\n\n| command | purpose |\n|---|---|\n", ctl.get_after_help().unwrap());
     for (name, command) in &commands {
         let purpose = about(command).split_inclusive(". ").next().unwrap().trim().to_owned();
         page += &format!("| [`{name}`](#{}) | {} |\n", name.replace(' ', "-"), cell(&purpose));
@@ -56,8 +56,8 @@ fn sentence(text: impl ToString) -> String {
 }
 
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
-    let shown = arguments.filter(|argument| argument.get_id() != "help" && !argument.is_hide_set());
-    let rows: String = shown.map(row).collect();
+    let visible = arguments.filter(|argument| argument.get_id() != "help" && !argument.is_hide_set());
+    let rows: String = visible.map(row).collect();
     if rows.is_empty() { rows } else { format!("\n| argument | meaning |\n|---|---|\n{rows}") }
 }
 

@@ -22,7 +22,7 @@ use matrixkv_node::is_own_file;
 
 const VARIABLE: &str = "MATRIXKV_RUN_AS";
 /// The sticky bit, which marks a directory that all users share, such as `/tmp`.
-const STICKY: u32 = 0o1000;
+const STICKY_BIT: u32 = 0o1000;
 
 /// The image's set-user-ID helper, which is owned by the node's user and starts the node as that user. See
 /// `docker/as-user.c`.
@@ -91,7 +91,7 @@ fn chown_data_dir(dir: &Path, user: u32, group: u32) -> std::io::Result<()> {
         }
     }
     let found = fs::metadata(dir)?;
-    if found.uid() != user && found.mode() & STICKY == 0 {
+    if found.uid() != user && found.mode() & STICKY_BIT == 0 {
         chown(dir, Some(user), Some(group))?;
     }
     Ok(())

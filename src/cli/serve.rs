@@ -62,9 +62,9 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         return ExitCode::from(2);
     }
     config.http_address = Some(http_address.clone());
-    if let Some(why) = Mounts::read().volatility(&config.dir_data) {
-        config.volatile_data = Some(why.reason());
-        tracing::warn!("{}", why.warning(&config.dir_data));
+    if let Some(reason) = Mounts::read().volatility(&config.dir_data) {
+        config.volatile_data = Some(reason.reason());
+        tracing::warn!("{}", reason.warning(&config.dir_data));
     }
     if !config.security.token_auth {
         tracing::warn!("security.token-auth = false: this node checks no tokens, and every client has all rights");
@@ -82,7 +82,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         config.set_shard_capacity(bytes);
     }
     let runtime = super::runtime();
-    let protection = match runtime.block_on(security::protect(&mut config)) {
+    let protection = match runtime.block_on(security::secure_ports(&mut config)) {
         Ok(protection) => protection,
         Err(error) => {
             eprintln!("matrixkv: {error}");
@@ -97,8 +97,8 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     shut_down_runtime(runtime);
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(NodeFailure::Corrupt(why)) => {
-            tracing::error!("this node starts again: {why}");
+        Err(NodeFailure::Corrupt(reason)) => {
+            tracing::error!("this node starts again: {reason}");
             tracing::error!("this node ends, since it cannot start again: {}", restart_process(log));
             ExitCode::FAILURE
         }
@@ -119,8 +119,8 @@ enum NodeFailure {
 }
 
 impl From<String> for NodeFailure {
-    fn from(why: String) -> NodeFailure {
-        NodeFailure::Failed(why)
+    fn from(reason: String) -> NodeFailure {
+        NodeFailure::Failed(reason)
     }
 }
 
@@ -139,23 +139,23 @@ fn restart_process(log: &Log) -> std::io::Error {
 /// so that clients leave enough descriptors for peers and data files.
 fn raise_fd_limit(config: &mut Config) {
     let limit = rustix::process::getrlimit(Resource::Nofile);
-    let most = limit.maximum.unwrap_or(u64::MAX);
+    let hard_limit = limit.maximum.unwrap_or(u64::MAX);
     let raised = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-    let descriptors = if raised.is_ok() { most } else { limit.current.unwrap_or(u64::MAX) };
+    let descriptors = if raised.is_ok() { hard_limit } else { limit.current.unwrap_or(u64::MAX) };
     let shares = DescriptorLimits::of(config, usize::try_from(descriptors).unwrap_or(usize::MAX));
     let connections = shares.connections_max;
     let watchers = shares.watchers_max;
     if connections < config.limits.connections_max {
-        let asked = config.limits.connections_max;
+        let configured = config.limits.connections_max;
         tracing::warn!(
-            "only {descriptors} files may be open (ulimit -n): limits.connections-max is {connections}, not {asked}"
+            "only {descriptors} files may be open (ulimit -n): limits.connections-max is {connections}, not {configured}"
         );
         config.limits.connections_max = connections;
     }
     if watchers < config.limits.watchers_max {
-        let asked = config.limits.watchers_max;
+        let configured = config.limits.watchers_max;
         tracing::warn!(
-            "only {descriptors} files may be open (ulimit -n): limits.watchers-max is {watchers}, not {asked}"
+            "only {descriptors} files may be open (ulimit -n): limits.watchers-max is {watchers}, not {configured}"
         );
         config.limits.watchers_max = watchers;
     }
@@ -163,14 +163,14 @@ fn raise_fd_limit(config: &mut Config) {
 
 /// Logs a panic as one line.
 fn log_panic(panic: &std::panic::PanicHookInfo) {
-    let place = panic.location().map(ToString::to_string);
-    let why = panic.payload_as_str();
+    let location = panic.location().map(ToString::to_string);
+    let message = panic.payload_as_str();
     let backtrace = std::backtrace::Backtrace::capture();
     let trace = match backtrace.status() {
         std::backtrace::BacktraceStatus::Captured => format!("\n{backtrace}"),
         _ => String::new(),
     };
-    tracing::error!("panicked at {}: {}{trace}", place.unwrap_or_default(), why.unwrap_or("no reason was given"));
+    tracing::error!("panicked at {}: {}{trace}", location.unwrap_or_default(), message.unwrap_or("no reason was given"));
 }
 
 /// Shuts the runtime down, dropping the remaining tasks. Their connections close immediately, even if a thread is stuck

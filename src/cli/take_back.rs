@@ -32,8 +32,8 @@ pub fn take_back(args: TakeBackArgs) -> ExitCode {
             println!("start the node now");
             ExitCode::SUCCESS
         }
-        Err(why) => {
-            eprintln!("matrixkv: no files are taken back: {why}");
+        Err(error) => {
+            eprintln!("matrixkv: no files are taken back: {error}");
             ExitCode::FAILURE
         }
     }
@@ -42,11 +42,11 @@ pub fn take_back(args: TakeBackArgs) -> ExitCode {
 fn run(args: TakeBackArgs) -> Result<TakenBack, String> {
     let config = args.keys.load(args.cfg)?.config;
     let runtime = super::runtime();
-    let taken = runtime.block_on(async {
+    let outcome = runtime.block_on(async {
         let env = RealEnv::connected(None, security::read_tls(&mut config.clone())?).into_platform();
         matrixkv_node::take_back(&env, &ReadOnlyDisk::default(), &config, &args.stopped).await
     });
     // Do not wait for the runtime's threads: one may still be blocked in a DNS lookup.
     runtime.shutdown_background();
-    taken
+    outcome
 }

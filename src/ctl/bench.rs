@@ -73,11 +73,11 @@ struct BenchResults {
     is_aborted: AtomicBool,
 }
 
-pub(super) async fn bench(env: &Platform, nodes: &[String], load: BenchOptions) -> CommandStatus {
+pub(super) async fn bench(env: &Platform, nodes: &[String], options: BenchOptions) -> CommandStatus {
     let before = match count_shards(env, nodes).await {
         Ok(shards) => shards,
-        Err(why) => {
-            eprintln!("matrixkv: {why}");
+        Err(error) => {
+            eprintln!("matrixkv: {error}");
             return CommandStatus::Failed;
         }
     };
@@ -85,33 +85,33 @@ pub(super) async fn bench(env: &Platform, nodes: &[String], load: BenchOptions) 
     let results = Arc::new(BenchResults::default());
     let began = env.now();
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
-    for client in 0..load.clients {
+    for client in 0..options.clients {
         let results = results.clone();
         let done = done.clone();
         let writer = BenchClient { env: env.clone(), tool: tool.clone(), index: client, rng: env.rng() };
         env.spawn("bench", async move {
-            writer.run(load, began + load.duration, &results).await;
+            writer.run(options, began + options.duration, &results).await;
             drop(done);
         });
     }
     drop(done);
-    let (splits, after) = poll_splits(env, nodes, before, began + load.duration, &mut finished).await;
+    let (splits, after) = poll_splits(env, nodes, before, began + options.duration, &mut finished).await;
     let retried = tool.take_retry_counts();
-    let tried_again = retried.after_refusal + retried.after_unknown;
-    report(&results, load, tried_again, &splits, [before, after], env.now().since(began))
+    let retries = retried.after_refusal + retried.after_unknown;
+    report(&results, options, retries, &splits, [before, after], env.now().since(began))
 }
 
-/// Polls for splits until `end`, then waits for all clients to finish. Returns the time and number of the splits that
+/// Polls for splits until `deadline`, then waits for all clients to finish. Returns the time and number of the splits that
 /// each poll found, and the final shard count, which also reflects merges.
 async fn poll_splits(
     env: &Platform,
     nodes: &[String],
     mut known: usize,
-    end: Instant,
+    deadline: Instant,
     finished: &mut tokio::sync::mpsc::Receiver<()>,
 ) -> (Vec<(Instant, usize)>, usize) {
     let mut splits = Vec::new();
-    while env.now() < end {
+    while env.now() < deadline {
         let current = count_shards(env, nodes).await.unwrap_or(known);
         if current > known {
             splits.push((env.now(), current - known));
@@ -143,20 +143,20 @@ struct BenchClient {
 }
 
 impl BenchClient {
-    async fn run(mut self, load: BenchOptions, end: Instant, results: &BenchResults) {
-        let value = "v".repeat(load.value_bytes);
+    async fn run(mut self, options: BenchOptions, deadline: Instant, results: &BenchResults) {
+        let value = "v".repeat(options.value_bytes);
         let mut writes = Vec::new();
         let mut reads = Vec::new();
         // Stagger the clients, so that their requests are spread evenly over the interval.
-        let mut due = self.env.now() + load.interval().mul_f64(self.index as f64 / load.clients as f64);
-        while self.env.now() < end && !results.is_aborted.load(Ordering::Relaxed) {
-            due = if load.rate.is_some() { due + load.interval() } else { self.env.now() };
+        let mut scheduled_at = self.env.now() + options.interval().mul_f64(self.index as f64 / options.clients as f64);
+        while self.env.now() < deadline && !results.is_aborted.load(Ordering::Relaxed) {
+            scheduled_at = if options.rate.is_some() { scheduled_at + options.interval() } else { self.env.now() };
             // Avoid a zero-length sleep, which would still last until the timer's next millisecond tick.
-            if due > self.env.now() {
-                self.env.sleep(due.since(self.env.now())).await;
+            if scheduled_at > self.env.now() {
+                self.env.sleep(scheduled_at.since(self.env.now())).await;
             }
-            let key = format!("bench{:09}", self.rng.below(load.keys));
-            let is_read = self.rng.below(100) < load.read_percent;
+            let key = format!("bench{:09}", self.rng.below(options.keys));
+            let is_read = self.rng.below(100) < options.read_percent;
             if let Err(failure) = self.send(&key, (!is_read).then_some(&value)).await {
                 results.is_aborted.store(true, Ordering::Relaxed);
                 results.failures.lock().expect("no holder panics").push(failure);
@@ -164,7 +164,7 @@ impl BenchClient {
             }
             let finished_at = self.env.now();
             let requests = if is_read { &mut reads } else { &mut writes };
-            requests.push(LatencySample { finished_at, latency: finished_at.since(due) });
+            requests.push(LatencySample { finished_at, latency: finished_at.since(scheduled_at) });
         }
         results.writes.lock().expect("no holder panics").extend(writes);
         results.reads.lock().expect("no holder panics").extend(reads);
@@ -175,22 +175,22 @@ impl BenchClient {
         // Setting `key` allows the client to batch this request with others.
         let path = key_path(key.as_bytes());
         let get = tool::Request { key: Some(key.as_bytes()), ..tool::Request::get(&path) };
-        let answer = match value {
+        let response = match value {
             Some(value) => self.tool.write(tool::Request { method: "PUT", body: value.as_bytes(), ..get }).await?,
             None => self.tool.read(get).await?,
         };
-        let is_done = answer.status == 200 || answer.status == 404 && value.is_none();
-        if is_done { Ok(()) } else { Err(Failure::Invalid(reason(answer.status, &answer.body))) }
+        let is_done = response.status == 200 || response.status == 404 && value.is_none();
+        if is_done { Ok(()) } else { Err(Failure::Invalid(reason(response.status, &response.body))) }
     }
 }
 
 fn report(
     results: &BenchResults,
-    load: BenchOptions,
-    tried_again: u64,
+    options: BenchOptions,
+    retries: u64,
     splits: &[(Instant, usize)],
     [before, after]: [usize; 2],
-    took: Duration,
+    elapsed: Duration,
 ) -> CommandStatus {
     let failures = results.failures.lock().expect("no holder panics");
     if let Some(unknown) = failures.iter().find(|failure| matches!(failure, Failure::Unknown(_))) {
@@ -205,23 +205,23 @@ fn report(
     let reads = results.reads.lock().expect("no holder panics");
     let is_near = |write: &&LatencySample| {
         let began = Instant(write.finished_at.0.saturating_sub(write.latency.as_nanos() as u64));
-        splits.iter().any(|(seen, _)| began <= *seen && write.finished_at + SPLIT_DETECTION_DELAY >= *seen)
+        splits.iter().any(|(observed_at, _)| began <= *observed_at && write.finished_at + SPLIT_DETECTION_DELAY >= *observed_at)
     };
     let (near, far): (Vec<LatencySample>, Vec<LatencySample>) = {
         let (near, far): (Vec<&LatencySample>, Vec<&LatencySample>) = writes.iter().partition(is_near);
         (near.into_iter().copied().collect(), far.into_iter().copied().collect())
     };
     let split = splits.iter().map(|(_, count)| count).sum::<usize>();
-    let rate = (writes.len() + reads.len()) as f64 / took.as_secs_f64().max(0.001);
-    let BenchOptions { clients, keys, value_bytes, .. } = load;
+    let rate = (writes.len() + reads.len()) as f64 / elapsed.as_secs_f64().max(0.001);
+    let BenchOptions { clients, keys, value_bytes, .. } = options;
     let message = format!(
-        "{clients} clients, {keys} keys, values of {value_bytes} bytes: {rate:.0} requests a second for {took:.0?}; \
-         tried again {tried_again}; {before} shards, then {after}"
+        "{clients} clients, {keys} keys, values of {value_bytes} bytes: {rate:.0} requests a second for {elapsed:.0?}; \
+         tried again {retries}; {before} shards, then {after}"
     );
     if out::is_json() {
         out::print(json!({
             "message": message, "kind": "summary", "clients": clients, "keys": keys, "value-bytes": value_bytes,
-            "requests-per-second": rate, "seconds": took.as_secs_f64(), "retries": tried_again,
+            "requests-per-second": rate, "seconds": elapsed.as_secs_f64(), "retries": retries,
             "shards-before": before, "shards-after": after, "splits": split,
         }));
     } else {

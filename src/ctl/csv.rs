@@ -51,9 +51,9 @@ impl CsvRecord {
         self.state == FieldState::Quoted
     }
 
-    fn push_char(&mut self, letter: char, place: FieldState) -> FieldState {
+    fn push_char(&mut self, letter: char, state: FieldState) -> FieldState {
         self.field.push(letter);
-        place
+        state
     }
 
     fn end_field(&mut self) -> FieldState {

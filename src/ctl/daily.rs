@@ -28,8 +28,8 @@ pub(super) fn wait_until(time: u64) {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let due = SystemTime::UNIX_EPOCH + Duration::from_secs(next_occurrence(now, time));
     eprintln!("matrixkv: the backup begins at {}", humantime::format_rfc3339_seconds(due));
-    while let Ok(left) = due.duration_since(SystemTime::now()) {
-        std::thread::sleep(left.min(CLOCK_POLL_INTERVAL));
+    while let Ok(remaining) = due.duration_since(SystemTime::now()) {
+        std::thread::sleep(remaining.min(CLOCK_POLL_INTERVAL));
     }
 }
 

@@ -102,7 +102,7 @@ pub(super) struct AdminClient<'a> {
 
 impl AdminClient<'_> {
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
-        self.fetch(path).await.map_err(|unseen| unseen.message)
+        self.fetch(path).await.map_err(|error| error.message)
     }
 
     async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T, FetchError> {
@@ -119,7 +119,7 @@ impl AdminClient<'_> {
                 };
                 // `/explain` succeeds only after the shard's leader has reported the shard to Prophet.
                 let explanation = self.get::<Explained>(&format!("/explain?shard={}", shard.shard_id)).await;
-                Ok(explanation.err().map(|why| format!("Prophet does not know the new shard yet: {why}")))
+                Ok(explanation.err().map(|error| format!("Prophet does not know the new shard yet: {error}")))
             }
             Goal::MergedAt { key } => {
                 let known: Shards = self.fetch("/shards").await?;
@@ -158,8 +158,8 @@ impl AdminClient<'_> {
                 Ok((!is_served).then(|| format!("{unavailable} shards lack a majority, {leaderless} others a leader")))
             }
             Goal::StoreInState { store, state } => {
-                let is = self.store_info(store).await?.map(|info| info.state);
-                Ok((is != Some(*state)).then(|| format!("{store} is {}, not {}", json(is), variant_name(state))))
+                let actual = self.store_info(store).await?.map(|info| info.state);
+                Ok((actual != Some(*state)).then(|| format!("{store} is {}, not {}", json(actual), variant_name(state))))
             }
         }
     }
@@ -171,10 +171,10 @@ impl AdminClient<'_> {
             return Ok(Some(format!("{store} holds {held} replicas")));
         }
         // No shard lists a replica on the store. Its heartbeats may still report replicas that it has yet to destroy.
-        let is_heard = |info: &cluster::Store| {
+        let is_reporting = |info: &cluster::Store| {
             info.last_heartbeat_ms_ago.is_some() && info.state != StoreState::Down && !info.silent
         };
-        let own = self.store_info(store).await?.filter(is_heard).map_or(0, |info| info.shard_count);
+        let own = self.store_info(store).await?.filter(is_reporting).map_or(0, |info| info.shard_count);
         Ok((own > 0).then(|| format!("{store} still has {own} replicas by its last heartbeat")))
     }
 
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gaps_are_found_by_the_bytes_of_boundaries() {
+    fn gap_detection_compares_shard_boundaries_as_bytes() {
         // As text, the third boundary sorts before the second, and equals the fourth.
         let keys: [&[u8]; 6] = [b"", b"\x80P", b"\x81\x10", b"\x82\x10", "\u{1f511}".as_bytes(), b""];
         let exact = Vec::from_iter(keys.windows(2).map(|pair| Range::new(pair[0], pair[1])));

@@ -19,10 +19,10 @@ pub(super) fn template(ctl: &Command) -> String {
     let styles = Styles::default();
     let header = styles.get_header();
     let literal = styles.get_literal();
-    let shown: Vec<_> = ctl.get_subcommands().filter(|command| !command.is_hide_set()).collect();
-    let width = shown.iter().map(|command| command.get_name().len()).max().unwrap_or_default();
+    let visible: Vec<_> = ctl.get_subcommands().filter(|command| !command.is_hide_set()).collect();
+    let width = visible.iter().map(|command| command.get_name().len()).max().unwrap_or_default();
     let is_grouped = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));
-    let others: Vec<_> = shown.iter().map(|command| command.get_name()).filter(|name| !is_grouped(name)).collect();
+    let others: Vec<_> = visible.iter().map(|command| command.get_name()).filter(|name| !is_grouped(name)).collect();
     let mut page = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (title, names) in
         GROUPS.into_iter().chain([(OTHERS_HEADING, &others[..])]).filter(|(_, names)| !names.is_empty())

@@ -24,12 +24,12 @@ pub(super) fn check() -> io::Result<()> {
 /// Runs `work`. If a signal arrives, cancels the work and then terminates the process with that signal.
 pub(super) async fn until_signal(env: &Platform, work: impl Future<Output = CommandStatus>) -> CommandStatus {
     let stopped = catch(env, GRACE_PERIOD);
-    let end = tokio::select! {
+    let exit_status = tokio::select! {
         () = stopped.raised() => CommandStatus::Failed,
-        end = work => end,
+        exit_status = work => exit_status,
     };
     exit_if_caught();
-    end
+    exit_status
 }
 
 /// Installs a handler for SIGINT and SIGTERM, and returns a flag that is raised at the first one. The process is

@@ -159,12 +159,12 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: KeyCommand) -
     match command {
         KeyCommand::Set { key, value, ttl, condition } => match read_value(value) {
             Ok(value) => report(set(&client, &key, &value, ttl, condition).await, &key, "written"),
-            Err(end) => end,
+            Err(exit_status) => exit_status,
         },
         KeyCommand::Get { key, print_version } => {
             match require_ok(client.request("GET", &get_path(&key), None, &[]).await) {
                 Ok(response) => print_value(&key, &response, print_version),
-                Err(end) => end,
+                Err(exit_status) => exit_status,
             }
         }
         KeyCommand::Delete { key: Some(key), prefix: None, end: None, if_version } => {
@@ -184,14 +184,14 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: KeyCommand) -
         KeyCommand::Watch(options) => watch::watch(env, &client, options).await,
         KeyCommand::Load(LoadArgs { file, keep_ttls, in_flight, give_up }) => match file.read() {
             Ok(pairs) => load::load(env, nodes, pairs, keep_ttls, retry_options(in_flight, give_up)).await,
-            Err(why) => report_error(&why),
+            Err(error) => report_error(&error),
         },
         KeyCommand::Verify(VerifyArgs { file: None, delete_lost, .. }) => {
             scrub::verify(env, &client, delete_lost).await
         }
         KeyCommand::Verify(VerifyArgs { file: Some(file), in_flight, give_up, .. }) => match file.read() {
             Ok(pairs) => verify::verify(env, nodes, pairs, retry_options(in_flight, give_up)).await,
-            Err(why) => report_error(&why),
+            Err(error) => report_error(&error),
         },
     }
 }
@@ -254,7 +254,7 @@ fn report(response: Result<Answer, RequestError>, key: &str, done: &str) -> Comm
 fn print_value(key: &str, response: &Answer, prints_version: bool) -> CommandStatus {
     let read: keys::Read = match decode(&response.body) {
         Ok(read) => read,
-        Err(why) => return report_error(&why),
+        Err(error) => return report_error(&error),
     };
     if !read.found {
         eprintln!("matrixkv: {key:?} is missing");

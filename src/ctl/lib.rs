@@ -125,8 +125,8 @@ pub fn ctl(args: CtlArgs) -> ExitCode {
     if args.output == Output::Json {
         out::use_json();
     }
-    let end = connect_and_run(args).unwrap_or_else(|why| usage_error(&why));
-    ExitCode::from(match end {
+    let exit_status = connect_and_run(args).unwrap_or_else(|error| usage_error(&error));
+    ExitCode::from(match exit_status {
         CommandStatus::Done => 0,
         CommandStatus::Failed => 1,
         CommandStatus::Usage => 2,
@@ -155,8 +155,8 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
     if let CtlCommand::Backup(backup @ BackupArgs { at: Some(At::Daily(time)), .. }) = &args.command {
         let tried = crate::runtime()
             .block_on(async { series::try_place(&RealEnv::connected(None, None).into_platform(), backup) });
-        if let Err(why) = tried {
-            return Ok(progress::failed(&why));
+        if let Err(error) = tried {
+            return Ok(progress::failed(&error));
         }
         daily::wait_until(*time);
     }
@@ -166,14 +166,14 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
         args.token.as_deref().and_then(|given| given.strip_prefix("file:")).filter(|_| token.as_deref() == Some(""));
     // Allow a trailing comma, but reject an empty list. Otherwise an unset shell variable would select the node on this
     // machine.
-    let given = args.node.iter().enumerate().filter(|(place, node)| *place == 0 || !node.trim().is_empty());
+    let given = args.node.iter().enumerate().filter(|(index, node)| *index == 0 || !node.trim().is_empty());
     let given = given.map(|(_, node)| values::node(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
     if let CtlCommand::User { command } = &args.command
-        && let Err(why) = command.save_ca(tls_files.as_ref())
+        && let Err(error) = command.save_ca(tls_files.as_ref())
     {
-        return Ok(progress::failed(&why));
+        return Ok(progress::failed(&error));
     }
-    let end = crate::runtime().block_on(async move {
+    let exit_status = crate::runtime().block_on(async move {
         let env = RealEnv::connected(None, tls).into_platform();
         let needs_node =
             !matches!(args.command, CtlCommand::Backup(BackupArgs { verify: true, .. }) | CtlCommand::Backups { .. });
@@ -190,14 +190,14 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
         );
         if needs_node
             && waits_for_nodes
-            && let Some(why) = waiting::tls_handshake_error(&env, &nodes).await
+            && let Some(error) = waiting::tls_handshake_error(&env, &nodes).await
         {
-            return operate::report_error(&why);
+            return operate::report_error(&error);
         }
         // Skip the version check for a health check, which concerns one node and must stay a single cheap request.
         let needs_cluster = needs_node && !matches!(args.command, CtlCommand::Health { .. });
-        if needs_cluster && let Err(why) = check_version(&env, &nodes).await {
-            return operate::report_error(&why);
+        if needs_cluster && let Err(error) = check_version(&env, &nodes).await {
+            return operate::report_error(&error);
         }
         if args.secret.is_some() && matches!(args.command, CtlCommand::User { command: user::UserCommand::Add { .. } })
         {
@@ -208,10 +208,10 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
         let command: std::pin::Pin<Box<dyn Future<Output = CommandStatus>>> = Box::pin(run(&env, &nodes, args.command));
         command.await
     });
-    if let Some(path) = empty_file.filter(|_| end == CommandStatus::Failed) {
+    if let Some(path) = empty_file.filter(|_| exit_status == CommandStatus::Failed) {
         eprintln!("matrixkv: no token was sent, since the file {path} is empty");
     }
-    Ok(end)
+    Ok(exit_status)
 }
 
 /// Returns the TLS files that the options specify. With `--secret`, the secret file serves as the CA file.
@@ -245,9 +245,9 @@ fn token(args: &CtlArgs) -> Result<Option<String>, String> {
 /// Fails if a node reports a cluster version that is too old for this build. Other errors are ignored: the command runs
 /// into them too, and decides for itself whether to wait or fail.
 async fn check_version(env: &Platform, nodes: &[String]) -> Result<(), String> {
-    let ask =
+    let request_version =
         async |node: &[String]| (host_of(&node[0]).to_owned(), send_request(env, node, "GET", "/version", &[]).await);
-    let mut responses: FuturesUnordered<_> = nodes.chunks(1).map(ask).collect();
+    let mut responses: FuturesUnordered<_> = nodes.chunks(1).map(request_version).collect();
     let first_version = async {
         while let Some((host, response)) = responses.next().await {
             if let Ok(Ok(version)) = response.as_ref().map(parse_cluster_version) {
@@ -286,8 +286,8 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
         CtlCommand::Status { can_stop: Some(node) } => {
             let response = get(&format!("/status?can-stop={}", utf8_percent_encode(&node, NON_ALPHANUMERIC))).await;
             let is_missing = matches!(response, Ok(Answer { status: 404, .. }));
-            let end = print_response(response, |status| show::can_stop(status, &node));
-            if is_missing { CommandStatus::NotFound } else { end }
+            let exit_status = print_response(response, |status| show::can_stop(status, &node));
+            if is_missing { CommandStatus::NotFound } else { exit_status }
         }
         CtlCommand::Keys(command) => keys::run(env, nodes, command).await,
         CtlCommand::Shards { local } => {
@@ -305,44 +305,44 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
                 CommandStatus::Done if explain => {
                     print_response(get(&format!("/explain?shard={id}")).await, |lines| show::explanation(lines, &names))
                 }
-                end => end,
+                exit_status => exit_status,
             }
         }
         CtlCommand::Split { key, wait } => wait.admin_client(env, nodes).split(&key).await,
         CtlCommand::Merge { key, wait } => wait.admin_client(env, nodes).merge(&key).await,
         CtlCommand::TransferLeader { shard, store, wait } => {
-            let order =
+            let build_command =
                 |store: StoreRef| (Admin::TransferLeader { shard, store: store.id }, Goal::IsLeader { shard, store });
-            wait.admin_client(env, nodes).run_replica_command(shard, &store, order).await
+            wait.admin_client(env, nodes).run_replica_command(shard, &store, build_command).await
         }
         CtlCommand::AddReplica { shard, store, wait } => {
-            let order =
+            let build_command =
                 |store: StoreRef| (Admin::AddReplica { shard, store: store.id }, Goal::HasVoter { shard, store });
-            wait.admin_client(env, nodes).run_replica_command(shard, &store, order).await
+            wait.admin_client(env, nodes).run_replica_command(shard, &store, build_command).await
         }
         CtlCommand::RemoveReplica { shard, store, wait } => {
-            let order = |store: StoreRef| {
+            let build_command = |store: StoreRef| {
                 (Admin::RemoveReplica { shard, store: store.id }, Goal::HasNoReplica { shard, store })
             };
-            wait.admin_client(env, nodes).run_replica_command(shard, &store, order).await
+            wait.admin_client(env, nodes).run_replica_command(shard, &store, build_command).await
         }
         CtlCommand::Drain { store, wait } => {
-            let order = |store: StoreRef| (Admin::Drain { store: store.id }, Goal::StoreEmpty { store });
-            let end = wait.admin_client(env, nodes).run_store_command(&store, order).await;
-            if let (CommandStatus::Done, Ok(status)) = (&end, waiting::fetch_json(env, nodes, "/status").await) {
+            let build_command = |store: StoreRef| (Admin::Drain { store: store.id }, Goal::StoreEmpty { store });
+            let exit_status = wait.admin_client(env, nodes).run_store_command(&store, build_command).await;
+            if let (CommandStatus::Done, Ok(status)) = (&exit_status, waiting::fetch_json(env, nodes, "/status").await) {
                 show::zone_notices(&status).for_each(|notice| eprintln!("{notice}"));
             }
-            end
+            exit_status
         }
         CtlCommand::Undrain { store, wait } => {
             let state = StoreState::Up;
-            let order = |store: StoreRef| (Admin::Undrain { store: store.id }, Goal::StoreInState { store, state });
-            wait.admin_client(env, nodes).run_store_command(&store, order).await
+            let build_command = |store: StoreRef| (Admin::Undrain { store: store.id }, Goal::StoreInState { store, state });
+            wait.admin_client(env, nodes).run_store_command(&store, build_command).await
         }
         CtlCommand::RemoveStore { store, wait } => {
             let state = StoreState::Removed;
-            let order = |store: StoreRef| (Admin::RemoveStore { store: store.id }, Goal::StoreInState { store, state });
-            wait.admin_client(env, nodes).run_store_command(&store, order).await
+            let build_command = |store: StoreRef| (Admin::RemoveStore { store: store.id }, Goal::StoreInState { store, state });
+            wait.admin_client(env, nodes).run_store_command(&store, build_command).await
         }
         CtlCommand::Recover { stores, yes, wait } => wait.admin_client(env, nodes).recover(&stores, yes).await,
         CtlCommand::Restored { without, accept_loss, wait } => {
@@ -358,14 +358,14 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
         CtlCommand::Settled { replicas, stores, even: tolerance_percent, calm, wait } => {
             let quiet_period = Duration::from_secs(calm);
             let timeout = Duration::from_secs(wait);
-            let demand = settled::SettleOptions {
+            let options = settled::SettleOptions {
                 replicas: (replicas > 0).then_some(replicas as usize),
                 stores,
                 tolerance_percent,
                 quiet_period,
                 timeout,
             };
-            settled::settled(env, nodes, demand).await
+            settled::settled(env, nodes, options).await
         }
         CtlCommand::Config { command: ConfigCommand::Show } => print_response(get("/config").await, show::settings),
         CtlCommand::Config { command: ConfigCommand::Set { key, value, wait } } => {
@@ -433,19 +433,19 @@ fn print_response<T: DeserializeOwned>(
 ) -> CommandStatus {
     let body = match require_ok(response) {
         Ok(response) => response.body,
-        Err(end) => return end,
+        Err(exit_status) => return exit_status,
     };
     let RenderedOutput { lines, status, shard_index } = match decode(&body) {
         Ok(response) => show(response),
-        Err(why) => {
+        Err(error) => {
             if out::is_json() && decode::<Value>(&body).is_ok() {
                 out::print(String::from_utf8_lossy(&body));
             }
-            return operate::report_error(&why);
+            return operate::report_error(&error);
         }
     };
-    if let Some(place) = shard_index.filter(|_| out::is_json()) {
-        out::print(&decode::<Shards<Value>>(&body).expect("the shards were decoded before").all()[place]);
+    if let Some(index) = shard_index.filter(|_| out::is_json()) {
+        out::print(&decode::<Shards<Value>>(&body).expect("the shards were decoded before").all()[index]);
     } else if out::is_json() && status != CommandStatus::NotFound {
         out::print(String::from_utf8_lossy(&body));
     } else if status == CommandStatus::NotFound {
@@ -472,7 +472,7 @@ const TOKEN_HINT: &str = "give a token with --token or MATRIXKV_TOKEN";
 /// Returns the response if its status is 200. Otherwise prints the error, and returns the status with which the command
 /// should exit.
 fn require_ok(response: Result<Answer, RequestError>) -> Result<Answer, CommandStatus> {
-    let (why, end) = match response {
+    let (message, exit_status) = match response {
         Ok(response @ Answer { status: 200, .. }) => return Ok(response),
         Ok(Answer { status: 504, body, .. }) => (reason(504, &body), CommandStatus::Unknown),
         Ok(Answer { status: 401, body, .. }) => {
@@ -484,8 +484,8 @@ fn require_ok(response: Result<Answer, RequestError>) -> Result<Answer, CommandS
             (format!("{error}; if it was a write, it may or may not have happened"), CommandStatus::Unknown)
         }
     };
-    eprintln!("matrixkv: {why}");
-    Err(end)
+    eprintln!("matrixkv: {message}");
+    Err(exit_status)
 }
 
 /// Prints the error of a failed client call, with a hint if a token is missing.
@@ -504,8 +504,8 @@ fn report_no_response(error: &RequestError) -> CommandStatus {
 }
 
 /// Prints a usage error.
-fn usage_error(why: &str) -> CommandStatus {
-    eprintln!("matrixkv: {why}");
+fn usage_error(message: &str) -> CommandStatus {
+    eprintln!("matrixkv: {message}");
     CommandStatus::Usage
 }
 

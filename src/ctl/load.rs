@@ -31,11 +31,11 @@ pub(super) async fn load(
     let plain = async {
         let bar = progress::bar(total, "loading");
         let began = env.now();
-        let sums = backup::load(env, nodes, pairs, tries, Sums::default(), progress::progress_callback(&bar)).await;
+        let stats = backup::load(env, nodes, pairs, tries, Sums::default(), progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
-        report(&sums, total, env.now().since(began))
+        report(&stats, total, env.now().since(began))
     };
-    let (end, outcomes) = keyspaces.load_after(env, nodes, tries, plain).await;
+    let (exit_status, outcomes) = keyspaces.load_after(env, nodes, tries, plain).await;
     if outcomes.iter().any(Result::is_ok) {
         eprintln!(
             "matrixkv: warning: a keyspace has only the keys that were in this file. If other files have more of them, \
@@ -43,46 +43,46 @@ pub(super) async fn load(
              load the result"
         );
     }
-    let of_keyspaces = report_keyspaces(outcomes);
-    if end == CommandStatus::Done { of_keyspaces } else { end }
+    let keyspaces_status = report_keyspaces(outcomes);
+    if exit_status == CommandStatus::Done { keyspaces_status } else { exit_status }
 }
 
 /// Prints a summary of a load of `total` keys. The command succeeds only if every unexpired key was written.
-pub(super) fn report(sums: &Sums, total: usize, took: Duration) -> CommandStatus {
-    if sums.ended > 0 {
-        print_line!("{} of {total} keys are skipped, since their TTL has ended; {KEEP_TTLS_HINT}", sums.ended);
+pub(super) fn report(stats: &Sums, total: usize, elapsed: Duration) -> CommandStatus {
+    if stats.ended > 0 {
+        print_line!("{} of {total} keys are skipped, since their TTL has ended; {KEEP_TTLS_HINT}", stats.ended);
     }
-    if sums.has_kept_ttls {
+    if stats.has_kept_ttls {
         eprintln!(
             "matrixkv: warning: each key gets the TTL that it had left in the file, since some nodes run an older build or \
              hold the upgrade open"
         );
     }
-    let total = total - sums.ended as usize;
-    let rate = sums.done as f64 / took.as_secs_f64().max(0.001);
+    let total = total - stats.ended as usize;
+    let rate = stats.done as f64 / elapsed.as_secs_f64().max(0.001);
     print_line!(
-        "{} of {total} keys are in after {took:.1?} ({rate:.0} a second); refused for good {}, tried again {}, repeated \
+        "{} of {total} keys are in after {elapsed:.1?} ({rate:.0} a second); refused for good {}, tried again {}, repeated \
          after an unknown outcome {}",
-        sums.done,
-        sums.refused.len(),
-        sums.tried_again,
-        sums.repeated
+        stats.done,
+        stats.refused.len(),
+        stats.tried_again,
+        stats.repeated
     );
-    sums.refused.iter().take(REJECTIONS_SHOWN_MAX).for_each(|why| eprintln!("  {why}"));
-    if sums.unknown > 0 {
-        eprintln!("matrixkv: the writes of {} keys have an unknown outcome, and may still take effect", sums.unknown);
+    stats.refused.iter().take(REJECTIONS_SHOWN_MAX).for_each(|reason| eprintln!("  {reason}"));
+    if stats.unknown > 0 {
+        eprintln!("matrixkv: the writes of {} keys have an unknown outcome, and may still take effect", stats.unknown);
     }
-    if sums.done == total as u64 { CommandStatus::Done } else { CommandStatus::Failed }
+    if stats.done == total as u64 { CommandStatus::Done } else { CommandStatus::Failed }
 }
 
 /// Prints the outcome of loading each etcd keyspace. The command fails if any outcome is an error.
 pub(super) fn report_keyspaces(outcomes: Vec<Result<String, String>>) -> CommandStatus {
-    let mut end = CommandStatus::Done;
+    let mut exit_status = CommandStatus::Done;
     for outcome in outcomes {
         match outcome {
             Ok(done) => print_line!("{done}"),
-            Err(why) => end = progress::failed(&why),
+            Err(error) => exit_status = progress::failed(&error),
         }
     }
-    end
+    exit_status
 }

@@ -58,16 +58,16 @@ fn ttl(text: &str) -> Result<Duration, String> {
 
 pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: LockArgs) -> CommandStatus {
     let mut signals = catch_signals();
-    let taken = tokio::select! {
+    let acquired = tokio::select! {
         biased;
         Some(signal) = signals.next() => return CommandStatus::ChildExit(128 + signal.as_raw() as u8),
-        taken = acquire(env, client, &options) => taken,
+        acquired = acquire(env, client, &options) => acquired,
     };
-    let lock = match taken {
+    let lock = match acquired {
         Ok(lock) => lock,
-        Err(end) => return end,
+        Err(exit_status) => return exit_status,
     };
-    let end = run_command(env, &lock, &options, &mut signals).await;
+    let exit_status = run_command(env, &lock, &options, &mut signals).await;
     let was_held = lock.is_held();
     let ended = env.now();
     let grace = options.ttl / GRACE_TTL_DIVISOR;
@@ -87,7 +87,7 @@ pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: Loc
     if !matches!(released, Some(Ok(_))) {
         report("warning: the lock could not be released, so it stays until its TTL is over".into());
     }
-    end
+    exit_status
 }
 
 /// Acquires the lock, waiting for at most `--wait`. Prints the reason if that fails.
@@ -97,10 +97,10 @@ async fn acquire(
     LockArgs { name, ttl, wait, .. }: &LockArgs,
 ) -> Result<Lock, CommandStatus> {
     let began = env.now();
-    let left = |least: Duration| wait.map(|wait| wait.max(least).saturating_sub(env.now().since(began)));
+    let remaining = |least: Duration| wait.map(|wait| wait.max(least).saturating_sub(env.now().since(began)));
     // Check connectivity with a short timeout first, since retries would hide a wrong address for a long time.
-    let hasty = client.clone().with_timeout(CONNECT_CHECK_TIMEOUT);
-    match within_limit(env, left(FIRST_ATTEMPT_TIMEOUT), hasty.request("GET", "/health", None, &[])).await {
+    let quick_client = client.clone().with_timeout(CONNECT_CHECK_TIMEOUT);
+    match within_limit(env, remaining(FIRST_ATTEMPT_TIMEOUT), quick_client.request("GET", "/health", None, &[])).await {
         Some(reached @ Err(RequestError::NotSent(_))) => {
             return Err(require_ok(reached).err().unwrap_or(CommandStatus::Unreachable));
         }
@@ -111,16 +111,16 @@ async fn acquire(
         }
     }
     let first = retry_during_outage(env, client, name, || client.try_lock(name, *ttl));
-    let Some(first) = within_limit(env, left(FIRST_ATTEMPT_TIMEOUT), first).await else {
-        let why = "the cluster has not answered in time, so the command did not run";
-        report(format!("{why}; a late request may still take the lock {} for one TTL", printable(name)));
+    let Some(first) = within_limit(env, remaining(FIRST_ATTEMPT_TIMEOUT), first).await else {
+        let reason = "the cluster has not answered in time, so the command did not run";
+        report(format!("{reason}; a late request may still take the lock {} for one TTL", printable(name)));
         return Err(CommandStatus::Failed);
     };
     if let Some(lock) = first? {
         return Ok(lock);
     }
     let waiting = retry_during_outage(env, client, name, || client.lock(name, *ttl));
-    within_limit(env, left(Duration::ZERO), waiting).await.unwrap_or_else(|| {
+    within_limit(env, remaining(Duration::ZERO), waiting).await.unwrap_or_else(|| {
         report(format!("another program holds the lock {}, so the command did not run", printable(name)));
         Err(CommandStatus::Failed)
     })
@@ -155,9 +155,9 @@ async fn retry_during_outage<T, F: Future<Output = Result<T, Failure>>>(
             _ => attempt().await,
         };
         match result {
-            Err(Failure::NotNow(why) | Failure::Unknown(why)) => {
+            Err(Failure::NotNow(reason) | Failure::Unknown(reason)) => {
                 if !std::mem::replace(&mut is_reported, true) {
-                    report(format!("{}; trying again", printable(&why)));
+                    report(format!("{}; trying again", printable(&reason)));
                 }
                 timeout = READ_TIMEOUT_MAX.min(2 * timeout);
                 env.sleep(OUTAGE_RETRY_DELAY).await;
@@ -185,7 +185,7 @@ async fn run_command(
             return CommandStatus::ChildExit(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
         }
     };
-    let end = loop {
+    let exit_status = loop {
         tokio::select! {
             biased;
             () = lock.lost() => break CommandStatus::LockLost,
@@ -201,13 +201,13 @@ async fn run_command(
     };
     tokio::select! {
         biased;
-        () = tree.terminate(env, Signal::TERM) => return end,
+        () = tree.terminate(env, Signal::TERM) => return exit_status,
         () = is_over => {}
     }
     if within(env, options.ttl, tree.terminate(env, Signal::KILL)).await.is_none() {
         report("warning: a process of the command cannot be killed".into());
     }
-    end
+    exit_status
 }
 
 /// Prints to standard error, ignoring failures. A full or closed stream must not crash this process while it supervises

@@ -48,16 +48,16 @@ fn purge_near_limit(memory_max: u64) {
 
 /// Returns the default for `limits.memory-max` in bytes, or `None` if the system does not report its memory.
 pub fn default_limit() -> Option<u64> {
-    physical().map(|bytes| (bytes / 2).min(DEFAULT_LIMIT_MAX))
+    physical_memory().map(|bytes| (bytes / 2).min(DEFAULT_LIMIT_MAX))
 }
 
 /// Returns how many bytes of memory this process may use, taking `ulimit -v` and `ulimit -d` into account.
 pub fn usable() -> Option<u64> {
     let limits = [Resource::As, Resource::Data].into_iter().filter_map(|resource| getrlimit(resource).current);
-    limits.chain(physical()).min()
+    limits.chain(physical_memory()).min()
 }
 
-fn physical() -> Option<u64> {
+fn physical_memory() -> Option<u64> {
     let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limit = cgroup_limit(Path::new("/sys/fs/cgroup"), &groups);
     let machine = read_to_string("/proc/meminfo").ok().and_then(|text| parse_mem_total(&text));
@@ -90,7 +90,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn the_limit_of_a_service_or_of_its_slice_is_found() {
+    fn cgroup_limit_is_the_lowest_of_a_service_and_its_ancestors() {
         let root = std::env::temp_dir().join(format!("matrixkv-cgroup-{}", std::process::id()));
         for (file, limit) in [
             ("a.slice/memory.max", "900\n"),

@@ -62,40 +62,40 @@ fn parse_outcome(operator: &matrixkv_client::api::operators::Operator) -> Operat
 enum GoalWaitResult {
     Finished(CommandStatus),
     /// The shard changed before the command was carried out, so the command should be sent again.
-    Overtaken,
+    ShardChanged,
 }
 
 impl AdminClient<'_> {
-    /// Runs a command on the replica of `shard` on `store`. `order` builds the command and its goal from the resolved
+    /// Runs a command on the replica of `shard` on `store`. `build_command` builds the command and its goal from the resolved
     /// store.
     pub async fn run_replica_command(
         &self,
         shard: u64,
         store: &str,
-        order: impl FnOnce(StoreRef) -> (Admin, Goal),
+        build_command: impl FnOnce(StoreRef) -> (Admin, Goal),
     ) -> CommandStatus {
         let store = match self.find_store(store).await {
             Ok(store) => store,
-            Err(end) => return end,
+            Err(exit_status) => return exit_status,
         };
         if self.get::<Shards>("/shards").await.is_ok_and(|known| known.find(shard).is_none()) {
             return report_not_found(&format!("there is no shard {shard}"));
         }
-        let (command, goal) = order(store);
+        let (command, goal) = build_command(store);
         self.run_command(command, goal).await
     }
 
-    /// Runs a command on `store`. `order` builds the command and its goal from the resolved store.
-    pub async fn run_store_command(&self, store: &str, order: impl FnOnce(StoreRef) -> (Admin, Goal)) -> CommandStatus {
-        match self.find_store(store).await.map(order) {
+    /// Runs a command on `store`. `build_command` builds the command and its goal from the resolved store.
+    pub async fn run_store_command(&self, store: &str, build_command: impl FnOnce(StoreRef) -> (Admin, Goal)) -> CommandStatus {
+        match self.find_store(store).await.map(build_command) {
             Ok((command, goal)) => self.run_command(command, goal).await,
-            Err(end) => end,
+            Err(exit_status) => exit_status,
         }
     }
 
     /// Resolves `wanted`, a node name or a store ID, to a store. Prints an error if there is no unique match.
     pub async fn find_store(&self, wanted: &str) -> Result<StoreRef, CommandStatus> {
-        let Stores { stores, .. } = self.get("/stores").await.map_err(|why| report_error(&why))?;
+        let Stores { stores, .. } = self.get("/stores").await.map_err(|error| report_error(&error))?;
         let store = |info: &cluster::Store| StoreRef { id: info.store_id, name: info.name.clone() };
         let named: Vec<StoreRef> =
             stores.iter().filter(|info| info.name == wanted && info.state != StoreState::Removed).map(store).collect();
@@ -149,10 +149,10 @@ impl AdminClient<'_> {
             };
             planted!(RestoreWithoutSession, let delivery = Delivery::NotSent);
             match self.poll_goal(&goal, began, deadline, delivery).await {
-                GoalWaitResult::Finished(end) => return end,
+                GoalWaitResult::Finished(exit_status) => return exit_status,
                 // The command was based on a stale state of the shard, so send it again.
-                GoalWaitResult::Overtaken if self.env.now() < deadline => self.env.sleep(POLL_INTERVAL).await,
-                GoalWaitResult::Overtaken => return report_error("not done: the shard keeps changing"),
+                GoalWaitResult::ShardChanged if self.env.now() < deadline => self.env.sleep(POLL_INTERVAL).await,
+                GoalWaitResult::ShardChanged => return report_error("not done: the shard keeps changing"),
             }
         }
     }
@@ -165,8 +165,8 @@ impl AdminClient<'_> {
     pub async fn wait_for(&self, goal: Goal) -> CommandStatus {
         let began = self.env.now();
         match self.poll_goal(&goal, began, began + self.timeout, Delivery::Accepted).await {
-            GoalWaitResult::Finished(end) => end,
-            GoalWaitResult::Overtaken => unreachable!("Prophet runs no operator for it"),
+            GoalWaitResult::Finished(exit_status) => exit_status,
+            GoalWaitResult::ShardChanged => unreachable!("Prophet runs no operator for it"),
         }
     }
 
@@ -181,7 +181,7 @@ impl AdminClient<'_> {
                     progress.report(self.env.now(), &reason(503, &body));
                     self.env.sleep(POLL_INTERVAL).await;
                 }
-                answer => return print_done(answer, format!("{key} is {value}")),
+                response => return print_done(response, format!("{key} is {value}")),
             }
         }
     }
@@ -190,7 +190,7 @@ impl AdminClient<'_> {
     pub async fn remove_member(&self, member: &str) -> CommandStatus {
         let members = match self.get("/prophet").await {
             Ok(Prophet { members, .. }) => members,
-            Err(why) => return report_error(&why),
+            Err(error) => return report_error(&error),
         };
         let named = members.iter().find(|known| known.name == member);
         let numbered = || members.iter().find(|known| member.parse() == Ok(known.id));
@@ -224,9 +224,9 @@ impl AdminClient<'_> {
             match send_request(self.env, self.nodes, "POST", "/merge", body.as_bytes()).await {
                 Ok(Answer { status: 200, .. }) => return self.wait_for(goal).await,
                 Ok(Answer { status: 503, body, .. }) if self.env.now() < deadline => {
-                    let why = reason(503, &body);
-                    if std::mem::replace(&mut last_reason, why.clone()) != why {
-                        eprintln!("matrixkv: {why}; trying again");
+                    let message = reason(503, &body);
+                    if std::mem::replace(&mut last_reason, message.clone()) != message {
+                        eprintln!("matrixkv: {message}; trying again");
                     }
                     self.env.sleep(POLL_INTERVAL).await;
                 }
@@ -240,7 +240,7 @@ impl AdminClient<'_> {
                         CommandStatus::Unknown
                     };
                 }
-                refusal => return print_done(refusal, Vec::new()),
+                response => return print_done(response, Vec::new()),
             }
         }
     }
@@ -253,27 +253,27 @@ impl AdminClient<'_> {
         loop {
             let reached = self.check_goal(goal).await;
             let is_final = denials
-                .is_permanent(self.env, self.nodes, reached.as_ref().is_err_and(|unseen| unseen.is_denied))
+                .is_permanent(self.env, self.nodes, reached.as_ref().is_err_and(|error| error.is_denied))
                 .await;
-            let why = match reached {
+            let pending_reason = match reached {
                 Ok(None) => {
                     print_line!("{goal}");
                     return GoalWaitResult::Finished(CommandStatus::Done);
                 }
-                Ok(Some(why)) => {
+                Ok(Some(pending_reason)) => {
                     failures = 0;
                     match self.find_operator(goal, began).await {
                         OperatorLookup::Absent
                             if delivery == Delivery::Unknown
                                 && self.env.now().since(began) > OPERATOR_START_TIMEOUT =>
                         {
-                            eprintln!("matrixkv: {why}; the command may still take effect");
+                            eprintln!("matrixkv: {pending_reason}; the command may still take effect");
                             return GoalWaitResult::Finished(CommandStatus::Unknown);
                         }
                         // Prophet considered the command done already, since its view lags by a heartbeat, or it has
                         // forgotten the command, since a new leader starts without operators.
                         OperatorLookup::Absent if self.env.now().since(began) > OPERATOR_START_TIMEOUT => {
-                            return GoalWaitResult::Overtaken;
+                            return GoalWaitResult::ShardChanged;
                         }
                         // A store command has no operator that would show whether Prophet accepted it. Resending it
                         // could undo a later command from another administrator.
@@ -282,17 +282,17 @@ impl AdminClient<'_> {
                                 && self.env.now().since(began) > OPERATOR_START_TIMEOUT
                                 && !self.is_in_progress(goal).await =>
                         {
-                            eprintln!("matrixkv: {why}; the command may have taken effect");
+                            eprintln!("matrixkv: {pending_reason}; the command may have taken effect");
                             return GoalWaitResult::Finished(CommandStatus::Unknown);
                         }
-                        OperatorLookup::Pending | OperatorLookup::Absent => why,
-                        OperatorLookup::Finished(end, outcome) => match end {
+                        OperatorLookup::Pending | OperatorLookup::Absent => pending_reason,
+                        OperatorLookup::Finished(outcome, description) => match outcome {
                             OperatorOutcome::Done => {
-                                print_line!("done; Prophet has changed the shard again since: {why}");
+                                print_line!("done; Prophet has changed the shard again since: {pending_reason}");
                                 return GoalWaitResult::Finished(CommandStatus::Done);
                             }
-                            OperatorOutcome::Overtaken => return GoalWaitResult::Overtaken,
-                            _ => return GoalWaitResult::Finished(report_error(&format!("{why}: {outcome}"))),
+                            OperatorOutcome::Overtaken => return GoalWaitResult::ShardChanged,
+                            _ => return GoalWaitResult::Finished(report_error(&format!("{pending_reason}: {description}"))),
                         },
                     }
                 }
@@ -315,11 +315,11 @@ impl AdminClient<'_> {
                 }
             };
             if self.env.now() >= deadline || failures > FAILURES_MAX {
-                eprintln!("matrixkv: not done after {}s: {why}", self.env.now().since(began).as_secs());
+                eprintln!("matrixkv: not done after {}s: {pending_reason}", self.env.now().since(began).as_secs());
                 self.print_reason(goal).await;
                 return GoalWaitResult::Finished(CommandStatus::Failed);
             }
-            progress.report(self.env.now(), &why);
+            progress.report(self.env.now(), &pending_reason);
             self.env.sleep(POLL_INTERVAL).await;
         }
     }
@@ -378,12 +378,12 @@ impl AdminClient<'_> {
     }
 }
 
-fn report_not_found(why: &str) -> CommandStatus {
-    eprintln!("matrixkv: {}", printable(why));
+fn report_not_found(message: &str) -> CommandStatus {
+    eprintln!("matrixkv: {}", printable(message));
     CommandStatus::NotFound
 }
 
-pub(super) fn report_error(why: &str) -> CommandStatus {
-    eprintln!("matrixkv: {}", printable(why));
+pub(super) fn report_error(message: &str) -> CommandStatus {
+    eprintln!("matrixkv: {}", printable(message));
     CommandStatus::Failed
 }

@@ -60,8 +60,8 @@ impl ProcessTree {
         // The terminal already sent SIGINT or SIGQUIT to the whole foreground group. Do not duplicate it, since many
         // programs treat a second Ctrl-C as a forced exit.
         let own = Some(getpgrp().as_raw_pid());
-        let has_it = stat_field(getpid(), STAT_FOREGROUND_GROUP) == own && stat_field(self.root, STAT_GROUP) == own;
-        if !(has_it && matches!(signal, Signal::INT | Signal::QUIT)) {
+        let both_in_foreground = stat_field(getpid(), STAT_FOREGROUND_GROUP) == own && stat_field(self.root, STAT_GROUP) == own;
+        if !(both_in_foreground && matches!(signal, Signal::INT | Signal::QUIT)) {
             let _ = kill_process(self.root, signal);
         }
     }
@@ -85,13 +85,13 @@ impl ProcessTree {
         let mut signalled = BTreeSet::new();
         loop {
             while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
-            let left = descendants(&self.preexisting);
-            if left.is_empty() {
+            let running = descendants(&self.preexisting);
+            if running.is_empty() {
                 return;
             }
             // Spare processes that start after SIGTERM was sent, since they are part of the command's cleanup.
             if signalled.is_empty() || signal == Signal::KILL {
-                for pid in left.into_iter().filter(|pid| signalled.insert(pid.as_raw_pid())) {
+                for pid in running.into_iter().filter(|pid| signalled.insert(pid.as_raw_pid())) {
                     let _ = kill_process(pid, signal);
                 }
             }
@@ -100,9 +100,9 @@ impl ProcessTree {
     }
 }
 
-fn stat_field(pid: Pid, place: usize) -> Option<i32> {
+fn stat_field(pid: Pid, index: usize) -> Option<i32> {
     let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
-    String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(place)?.parse().ok()
+    String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(index)?.parse().ok()
 }
 
 /// Returns the descendants of this process, excluding the processes in `others` and their descendants. Parents come

@@ -21,7 +21,7 @@ pub(super) fn spinner(what: &'static str) -> indicatif::ProgressBar {
 
 /// Prints why the command failed. The message is escaped, since it may contain a directory name that was read from a
 /// file.
-pub(super) fn failed(why: &str) -> super::CommandStatus {
-    eprintln!("matrixkv: {}", matrixkv_base::text::printable(why));
+pub(super) fn failed(error: &str) -> super::CommandStatus {
+    eprintln!("matrixkv: {}", matrixkv_base::text::printable(error));
     super::CommandStatus::Failed
 }

@@ -77,13 +77,13 @@ struct KeyCount {
 pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> CommandStatus {
     let keys = match range.keys() {
         Ok(keys) => keys,
-        Err(why) => return usage_error(why),
+        Err(error) => return usage_error(error),
     };
     let deleting = async {
         let count = count(client, range.pages()).await?;
-        let answer = client.request("POST", "/delete-range", None, &keys.delete_range_body()).await;
-        require_ok(answer).map(|_| count).inspect_err(|end| {
-            if *end == CommandStatus::Unknown {
+        let response = client.request("POST", "/delete-range", None, &keys.delete_range_body()).await;
+        require_ok(response).map(|_| count).inspect_err(|exit_status| {
+            if *exit_status == CommandStatus::Unknown {
                 eprintln!("matrixkv: some of the keys may be deleted; the same command goes on with the others");
             }
         })

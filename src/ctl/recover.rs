@@ -38,7 +38,7 @@ struct RecoveryImpact {
     /// The formatted key ranges of the shards that lose all replicas.
     ranges_without_replica: Vec<String>,
     /// The ranges of all shards that lose their quorum, with adjacent ranges merged.
-    recovered: Vec<KeyRange>,
+    recovered_ranges: Vec<KeyRange>,
 }
 
 impl RecoveryImpact {
@@ -55,9 +55,9 @@ impl RecoveryImpact {
             Fate::OneReplica => self.ranges_without_quorum.push(describe_range(&keys)),
             Fate::Empty => self.ranges_without_replica.push(describe_range(&keys)),
         }
-        match self.recovered.last_mut() {
+        match self.recovered_ranges.last_mut() {
             Some(last) if last.end == keys.start => last.end = keys.end,
-            _ => self.recovered.push(keys),
+            _ => self.recovered_ranges.push(keys),
         }
     }
 
@@ -73,13 +73,13 @@ impl RecoveryImpact {
             self.ranges_without_replica.len()
         );
         self.ranges_without_replica.iter().for_each(|range| print_line!("  all keys {range}"));
-        if self.recovered.is_empty() {
+        if self.recovered_ranges.is_empty() {
             return print_line!("no transaction is torn");
         }
         // Reads count too, because the commit record is stored in the shard of a transaction's first key, even if that
         // key is only read.
         print_line!("these transactions may be torn, so that only some of their writes remain, also on other keys:");
-        self.recovered.iter().for_each(|keys| print_line!("  those that read or wrote a key {}", describe_range(keys)));
+        self.recovered_ranges.iter().for_each(|keys| print_line!("  those that read or wrote a key {}", describe_range(keys)));
         print_line!(
             "an Idempotency-Key is lost with the first key that its request writes, so a retry may be applied twice, also \
              to other keys"
@@ -92,22 +92,22 @@ impl RecoveryImpact {
 
     /// Returns whether a recovered shard overlaps the key range that is reserved for the etcd layer.
     fn overlaps_etcd_range(&self) -> bool {
-        self.recovered.iter().any(|keys| keys.end.is_empty() || *keys.end > *RESERVED)
+        self.recovered_ranges.iter().any(|keys| keys.end.is_empty() || *keys.end > *RESERVED)
     }
 }
 
 impl AdminClient<'_> {
-    /// Previews the loss of the stores in `wanted`. If `is_sure` is set, gives them up and waits until every shard is
+    /// Previews the loss of the stores in `wanted`. If `is_confirmed` is set, gives them up and waits until every shard is
     /// available.
-    pub async fn recover(&self, wanted: &[String], is_sure: bool) -> CommandStatus {
+    pub async fn recover(&self, wanted: &[String], is_confirmed: bool) -> CommandStatus {
         // Fetch the preview first. The node queries all other nodes for it, so its `/stores` is complete afterwards.
         let preview = match self.preview(wanted).await {
             Ok(preview) => preview,
-            Err(why) => return report_error(&why),
+            Err(message) => return report_error(&message),
         };
         let stores = match self.get("/stores").await {
             Ok(Stores { stores, .. }) => stores,
-            Err(why) => return report_error(&why),
+            Err(message) => return report_error(&message),
         };
         let is_gone = |store: &cluster::Store| matches!(store.state, StoreState::Lost | StoreState::Removed);
         let (mut lost, mut names): (Vec<StoreRef>, Vec<String>) = Default::default();
@@ -123,32 +123,32 @@ impl AdminClient<'_> {
                     names.push(store.name.clone());
                     lost.push(store);
                 }
-                Err(end) => return end,
+                Err(exit_status) => return exit_status,
             }
         }
         let running = lost.iter().find(|store| preview.running.iter().any(|other| other.store_id == store.id));
         lost.iter().for_each(|store| print_line!("to be given up: {store}"));
         let gone = stores.iter().filter(|store| is_gone(store)).map(|store| store.store_id);
         let gone: BTreeSet<_> = gone.chain(lost.iter().map(|store| store.id)).collect();
-        let to_prophet = Lost { lost: names, stores: Some(gone.into_iter().collect()) };
+        let lost_nodes = Lost { lost: names, stores: Some(gone.into_iter().collect()) };
         print_preview(&preview);
         // Reject a live store up front. Prophet would reject it too, but only after giving up the stores listed before
         // it.
         if let Some(store) = running {
             return report_error(&format!("{store} still answers, so no store is given up; drain it if it lives"));
         }
-        if !is_sure {
-            let why = "nothing is changed yet; with --yes the stores are given up for good, so make sure that their nodes \
+        if !is_confirmed {
+            let message = "nothing is changed yet; with --yes the stores are given up for good, so make sure that their nodes \
                        never run again with their present data";
-            return report_error(why);
+            return report_error(message);
         }
-        if let Err(why) = self.give_up(&lost, to_prophet).await {
-            return report_error(&why);
+        if let Err(message) = self.give_up(&lost, lost_nodes).await {
+            return report_error(&message);
         }
-        let end = self.wait_for(Goal::AllShardsAvailable).await;
+        let exit_status = self.wait_for(Goal::AllShardsAvailable).await;
         // Print the locked keys again: the recovery releases the locks, so no later command can list them.
         print_locked_keys(&preview, "may have lost");
-        end
+        exit_status
     }
 
     /// Fetches the preview of giving up `wanted`, which the node computes from all remaining nodes.
@@ -179,15 +179,15 @@ impl AdminClient<'_> {
     }
 
     /// Tells Prophet to give up the `lost` stores, and retries until it has accepted. If Prophet lost its own quorum
-    /// with the nodes in `to_prophet`, a surviving member first continues alone.
-    async fn give_up(&self, lost: &[StoreRef], to_prophet: Lost) -> Result<(), String> {
-        let mut commands = vec![("/prophet", json(to_prophet), None)];
+    /// with the nodes in `lost_nodes`, a surviving member first continues alone.
+    async fn give_up(&self, lost: &[StoreRef], lost_nodes: Lost) -> Result<(), String> {
+        let mut commands = vec![("/prophet", json(lost_nodes), None)];
         commands.extend(lost.iter().map(|store| ("/operators", json(Admin::GiveUp { store: store.id }), Some(store))));
         let deadline = self.env.now() + self.timeout;
         let mut next = 0;
         let mut reported = String::new();
         while let Some((path, body, store)) = commands.get(next) {
-            let why = match send_request(self.env, self.nodes, "POST", path, body.as_bytes()).await {
+            let message = match send_request(self.env, self.nodes, "POST", path, body.as_bytes()).await {
                 Ok(Answer { status: 200, .. }) => {
                     next += 1;
                     continue;
@@ -199,9 +199,9 @@ impl AdminClient<'_> {
                 Err(error) => error.to_string(),
             };
             if self.env.now() >= deadline {
-                return Err(why);
+                return Err(message);
             }
-            report_once(why, &mut reported);
+            report_once(message, &mut reported);
             self.env.sleep(POLL_INTERVAL).await;
             // Start over, since Prophet's leader may have lost its quorum in the meantime. The commands are idempotent.
             next = 0;
@@ -218,10 +218,10 @@ impl AdminClient<'_> {
 }
 
 /// Prints the reason for a retry, unless it equals the last one that was `reported`.
-fn report_once(why: String, reported: &mut String) {
-    if why != *reported {
-        eprintln!("matrixkv: {why}; trying again");
-        *reported = why;
+fn report_once(message: String, reported: &mut String) {
+    if message != *reported {
+        eprintln!("matrixkv: {message}; trying again");
+        *reported = message;
     }
 }
 
@@ -250,8 +250,8 @@ fn provisional_shards(preview: &Recovery) -> impl Iterator<Item = &Outlook> {
 }
 
 fn print_preview(preview: &Recovery) {
-    let left: Vec<_> = preview.left.iter().map(|store| store.name.as_str()).collect();
-    print_line!("the nodes that are left: {}", left.join(", "));
+    let survivors: Vec<_> = preview.left.iter().map(|store| store.name.as_str()).collect();
+    print_line!("the nodes that are left: {}", survivors.join(", "));
     preview.silent.iter().for_each(|store| print_unresponsive(&store.name));
     let impact = RecoveryImpact::from_preview(preview);
     impact.print();
@@ -293,12 +293,12 @@ fn print_locked_keys(preview: &Recovery, verb: &str) {
 
 /// Prints what can be rescued from the quarantined files of the lost stores.
 fn print_quarantined_files(preview: &Recovery, impact: &RecoveryImpact) {
-    if preview.files_aside.is_empty() || impact.recovered.is_empty() {
+    if preview.files_aside.is_empty() || impact.recovered_ranges.is_empty() {
         return;
     }
     let names: BTreeSet<_> = preview.files_aside.iter().map(|store| store.name.as_str()).collect();
     print_line!("these nodes have files that they set aside as damaged: {}", Vec::from_iter(names).join(", "));
-    impact.recovered.iter().for_each(|keys| {
+    impact.recovered_ranges.iter().for_each(|keys| {
         print_line!("  they may have the only copy of acknowledged writes to the keys {}", describe_range(keys));
     });
     // If Prophet keeps its quorum, a node that quarantined its files has already registered a new store. `take-back`
@@ -324,6 +324,6 @@ mod tests {
         let fates = [Fate::Empty, Fate::OneReplica, Fate::Kept, Fate::Empty];
         keys.windows(2).zip(fates).for_each(|(pair, fate)| impact.add(&Range::new(pair[0], pair[1]), fate));
         let range = |start: &[u8], end: &[u8]| KeyRange { start: start.into(), end: end.into() };
-        assert_eq!(impact.recovered, [range(b"", b"c\x80"), range(b"c\x81", b"")]);
+        assert_eq!(impact.recovered_ranges, [range(b"", b"c\x80"), range(b"c\x81", b"")]);
     }
 }

@@ -42,7 +42,7 @@ impl AdminClient<'_> {
                 print_line!("if a node is lost for good meanwhile, begin again with a new name, see docs/snapshots.md");
                 self.wait_for(Goal::AllShardsAvailable).await
             }
-            Err(why) => report_error(&why),
+            Err(error) => report_error(&error),
         }
     }
 

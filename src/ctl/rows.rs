@@ -48,11 +48,11 @@ const CONTROL_CHAR_ERROR: &str =
 const PADDED_SEPARATOR_ERROR: &str =
     "a space stands beside the separator; remove it, or give --format csv to make it part of the key or the value";
 
-const HEADER_SKIPPED: &str = "the header row is skipped; --no-header makes a key of it";
+const HEADER_SKIPPED_WARNING: &str = "the header row is skipped; --no-header makes a key of it";
 const UNCLOSED_WARNING: &str =
     "the escaped rows that begin here have no closing line, so the file may have been cut off";
 
-const TOO_LARGE: &str =
+const FILE_TOO_LARGE_HINT: &str =
     "the rows may take a third of the memory of this process; use a larger machine, or smaller files";
 
 /// The advice for a file that was truncated in the middle of a line.
@@ -110,7 +110,7 @@ impl RowsFile {
     }
 
     fn describe_io_error(&self, error: &io::Error) -> String {
-        let advice = if error.kind() == ErrorKind::FileTooLarge { format!(": {TOO_LARGE}") } else { String::new() };
+        let advice = if error.kind() == ErrorKind::FileTooLarge { format!(": {FILE_TOO_LARGE_HINT}") } else { String::new() };
         format!("{}: {error}{advice}", self.name())
     }
 
@@ -122,17 +122,17 @@ impl RowsFile {
         let mut rows = RowParser::new(self);
         let mut bytes = 0;
         let memory_max = memory_max();
-        for (place, chunk) in text::lines(input).enumerate() {
+        for (index, chunk) in text::lines(input).enumerate() {
             // Invalid UTF-8 may mean that the file was truncated in the middle of a character.
             let chunk =
                 chunk.map_err(|error| match rows.has_escaped_rows && error.kind() == ErrorKind::InvalidData {
                     true => format!("{}. Or it was cut off in that line: to {TRUNCATION_HINT}", unreadable(error)),
                     false => unreadable(error),
                 })?;
-            rows.parse_chunk(&chunk, place == 0).map_err(|why| format!("{}:{}: {why}", self.name(), rows.row_line))?;
+            rows.parse_chunk(&chunk, index == 0).map_err(|message| format!("{}:{}: {message}", self.name(), rows.row_line))?;
             bytes += chunk.len() as u64;
             if bytes + ROW_OVERHEAD_BYTES * rows.reader.pairs.len() as u64 > memory_max {
-                return Err(format!("{}:{}: too many rows: {TOO_LARGE}", self.name(), rows.row_line));
+                return Err(format!("{}:{}: too many rows: {FILE_TOO_LARGE_HINT}", self.name(), rows.row_line));
             }
         }
         if rows.record.has_open_quote() {
@@ -148,8 +148,8 @@ impl RowsFile {
 /// Returns the limit, in bytes, for both the file's size and the memory of its rows. The limit is a third of the usable
 /// memory, because all rows are held at the same time and a load needs more on top.
 fn memory_max() -> u64 {
-    static FOUND: LazyLock<u64> = LazyLock::new(|| memory::usable().map_or(u64::MAX, |bytes| bytes / 3));
-    *FOUND
+    static MEMORY_MAX: LazyLock<u64> = LazyLock::new(|| memory::usable().map_or(u64::MAX, |bytes| bytes / 3));
+    *MEMORY_MAX
 }
 
 #[derive(Clone, Copy)]
@@ -173,7 +173,7 @@ struct RowParser<'a> {
     has_rows: bool,
     /// The line number of the first row, if that row has no value and is the only row so far. Such a row may be a
     /// title.
-    bare_first_row: Option<usize>,
+    possible_title_line: Option<usize>,
     /// Whether the file has had escaped rows. This stays set after the line that closes a block of such rows, since
     /// `ctl scan` prints later pages without escapes where it can.
     has_escaped_rows: bool,
@@ -194,7 +194,7 @@ impl<'a> RowParser<'a> {
             line: 0,
             row_line: 0,
             has_rows: false,
-            bare_first_row: None,
+            possible_title_line: None,
             has_escaped_rows: false,
             unclosed_header: None,
         }
@@ -281,10 +281,10 @@ impl<'a> RowParser<'a> {
             return Ok(());
         }
         if self.options.format.is_none() && !self.reader.is_escaped {
-            refuse_if(is_quoted(key) || is_quoted(value), QUOTED_FIELD_ERROR)?;
-            refuse_if(line.contains(['\r', '\0']), CONTROL_CHAR_ERROR)?;
-            refuse_if(value.contains('\t'), EXTRA_COLUMN_ERROR)?;
-            refuse_if(is_padded(key), PADDED_KEY_ERROR)?;
+            reject_if(is_quoted(key) || is_quoted(value), QUOTED_FIELD_ERROR)?;
+            reject_if(line.contains(['\r', '\0']), CONTROL_CHAR_ERROR)?;
+            reject_if(value.contains('\t'), EXTRA_COLUMN_ERROR)?;
+            reject_if(is_padded(key), PADDED_KEY_ERROR)?;
         }
         self.reader.insert(key, value)
     }
@@ -302,7 +302,7 @@ impl<'a> RowParser<'a> {
                     return Ok(());
                 }
                 let has_spaces = key.ends_with(' ') || value.starts_with(' ');
-                refuse_if(has_spaces && self.options.format.is_none(), PADDED_SEPARATOR_ERROR)?;
+                reject_if(has_spaces && self.options.format.is_none(), PADDED_SEPARATOR_ERROR)?;
                 self.reader.insert(key, value)
             }
             _ => Err(format!(
@@ -324,26 +324,26 @@ impl<'a> RowParser<'a> {
             return Ok(is_skipped);
         }
         let names = [key, value].map(column_name);
-        refuse_if(
+        reject_if(
             is_first && VALUE_NAMES.contains(&&*names[0]) && KEY_NAMES.contains(&&*names[1]),
             SWAPPED_COLUMNS_ERROR,
         )?;
         let is_header = is_header(key, value);
         // A spreadsheet saves a title as a row with empty cells next to it. In a list of keys without values, by
         // contrast, the next row has no value either.
-        let title = self.bare_first_row.take();
+        let title = self.possible_title_line.take();
         if is_first && value.trim_matches('\t').is_empty() {
-            self.bare_first_row = Some(self.row_line);
+            self.possible_title_line = Some(self.row_line);
         }
         if self.options.header {
-            refuse_if(is_header && title.is_some(), HEADER_BELOW_TITLE_ERROR)?;
+            reject_if(is_header && title.is_some(), HEADER_BELOW_TITLE_ERROR)?;
             return Ok(is_skipped);
         }
         if is_first && is_csv && names == ["key", "value"] {
-            self.warnings.insert(HEADER_SKIPPED, self.row_line);
+            self.warnings.insert(HEADER_SKIPPED_WARNING, self.row_line);
             return Ok(true);
         }
-        refuse_if(is_header, if is_first { HEADER_ERROR } else { HEADER_BELOW_TITLE_ERROR })?;
+        reject_if(is_header, if is_first { HEADER_ERROR } else { HEADER_BELOW_TITLE_ERROR })?;
         if let Some(line) = title.filter(|_| !value.is_empty()) {
             self.row_line = line;
             return Err(TITLE_ERROR.into());
@@ -352,8 +352,8 @@ impl<'a> RowParser<'a> {
     }
 }
 
-fn refuse_if(is_ambiguous: bool, why: &str) -> Result<(), String> {
-    if is_ambiguous { Err(why.into()) } else { Ok(()) }
+fn reject_if(is_ambiguous: bool, message: &str) -> Result<(), String> {
+    if is_ambiguous { Err(message.into()) } else { Ok(()) }
 }
 
 fn is_padded(key: &str) -> bool {
@@ -397,14 +397,14 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestArgs {
         #[command(flatten)]
         file: RowsFile,
     }
 
     /// Parses `text`, and returns the rows as `key=value` joined by `|`, together with the warnings.
     fn parse(options: &str, text: &str) -> Result<(String, Vec<&'static str>), String> {
-        let file = Line::parse_from(["load", "rows"].into_iter().chain(options.split_whitespace())).file;
+        let file = TestArgs::parse_from(["load", "rows"].into_iter().chain(options.split_whitespace())).file;
         let (pairs, warnings) = file.parse(text.as_bytes())?;
         let rows: Vec<_> = pairs.into_iter().map(|(key, entry)| [key, entry.value].join(&b'=')).collect();
         Ok((String::from_utf8(rows.join(&b'|')).unwrap(), warnings.into_keys().collect()))
@@ -447,8 +447,8 @@ mod tests {
     }
 
     #[test]
-    fn an_ambiguous_file_is_refused_until_an_option_settles_it() {
-        for (text, line, why, options, rows) in [
+    fn ambiguous_file_is_rejected_unless_an_option_resolves_the_ambiguity() {
+        for (text, line, message, options, rows) in [
             ("key\tvalue\na\t1\n", 1, HEADER_ERROR, "--header", "a=1"),
             ("key\tvalue\na\t1\n", 1, HEADER_ERROR, "--no-header", "a=1|key=value"),
             ("id, name\nname,data\n", 1, HEADER_ERROR, "--header", "name=data"),
@@ -465,7 +465,7 @@ mod tests {
             ("a\t1\n \t \n", 2, PADDED_KEY_ERROR, "--format tsv", " = |a=1"),
             ("a,1\nb, 2\n", 2, PADDED_SEPARATOR_ERROR, "--format csv", "a=1|b= 2"),
         ] {
-            assert_eq!(parse("", text), Err(format!("rows:{line}: {why}")), "{text:?}");
+            assert_eq!(parse("", text), Err(format!("rows:{line}: {message}")), "{text:?}");
             assert_eq!(parse(options, text), Ok((rows.into(), vec![])), "{options} {text:?}");
         }
         assert_eq!(parse("--header", "value,key\n1,a\n"), Err(format!("rows:1: {SWAPPED_COLUMNS_ERROR}")));
@@ -474,7 +474,7 @@ mod tests {
 
     #[test]
     fn the_usual_header_of_csv_is_skipped_with_a_warning() {
-        assert_eq!(parse("", "Key;Value\na;1,5\n"), Ok(("a=1,5".into(), vec![HEADER_SKIPPED])));
+        assert_eq!(parse("", "Key;Value\na;1,5\n"), Ok(("a=1,5".into(), vec![HEADER_SKIPPED_WARNING])));
         assert_eq!(parse("--no-header", "key,value\n"), Ok(("key=value".into(), vec![])));
     }
 
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_row_is_refused_with_its_line() {
+    fn malformed_row_is_rejected_with_its_line_number() {
         for (text, error) in [
             ("\ntitle\na\t1\n", "rows:2: no TAB between key and value"),
             ("a\t1\rb\r", "rows:2: no TAB between key and value"),

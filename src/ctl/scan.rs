@@ -131,12 +131,12 @@ impl ScanPager {
             }
             None => format!("{}&{}", bound_parameter("start", &next), bound_parameter("end", &self.end)),
         };
-        let moment = match (&self.snapshot_id, self.consistent) {
-            (Some(cut), _) => format!("&{}", snapshot_parameter(cut)),
+        let consistency = match (&self.snapshot_id, self.consistent) {
+            (Some(snapshot_id), _) => format!("&{}", snapshot_parameter(snapshot_id)),
             (None, Some(consistent)) => format!("&consistent={consistent}"),
             (None, None) => String::new(),
         };
-        format!("/scan?{range}&{parameters}{moment}")
+        format!("/scan?{range}&{parameters}{consistency}")
     }
 
     /// Requests the next page with the additional query `parameters`, and returns the response body. Prints any error.
@@ -156,7 +156,7 @@ impl ScanPager {
         }
         let body = response?.body;
         if is_consistent && self.snapshot_id.is_none() {
-            self.snapshot_id = decode::<Scanned<IgnoredAny>>(&body).map_err(|why| report_error(&why))?.cut;
+            self.snapshot_id = decode::<Scanned<IgnoredAny>>(&body).map_err(|error| report_error(&error))?.cut;
         }
         Ok(body)
     }
@@ -213,7 +213,7 @@ impl ScanPager {
         let mut keys = 0;
         while !self.is_done() {
             let body = self.request_page(client, "count-only=true").await?;
-            let counted = decode::<Scanned>(&body).map_err(|why| report_error(&why))?.count;
+            let counted = decode::<Scanned>(&body).map_err(|error| report_error(&error))?.count;
             keys += counted.ok_or_else(|| report_error("the answer has no count"))?;
             self.next = require_page(&body)?.next;
         }
@@ -222,8 +222,8 @@ impl ScanPager {
 
     /// Releases the scan's consistent snapshot, if it has one. If the request fails, the snapshot expires by itself.
     async fn release(&mut self, client: &Client<Platform>) {
-        if let Some(cut) = &self.snapshot_id.take() {
-            let _ = client.request("DELETE", &format!("/cuts?{}", snapshot_parameter(cut)), None, &[]).await;
+        if let Some(snapshot_id) = &self.snapshot_id.take() {
+            let _ = client.request("DELETE", &format!("/cuts?{}", snapshot_parameter(snapshot_id)), None, &[]).await;
         }
     }
 }
@@ -259,26 +259,26 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
         match counted {
             Ok(count) if out::is_json() => out::print(serde_json::json!({ "count": count, "error": "" })),
             Ok(count) => out::print_line!("{count}"),
-            Err(end) => return end,
+            Err(exit_status) => return exit_status,
         }
         return CommandStatus::Done;
     }
     // Do not limit output to a file or a pipe, where missing rows would go unnoticed. A JSON page is safe to limit,
     // since it includes the next key.
     let is_limited = !all && (out::is_json() || stdout().is_terminal());
-    let mut left = limit.unwrap_or(if is_limited { DEFAULT_ROWS } else { u64::MAX });
+    let mut rows_left = limit.unwrap_or(if is_limited { DEFAULT_ROWS } else { u64::MAX });
     // A program expects a single JSON object, which includes the start of the next page.
     let is_one_page = out::is_json() && !all;
-    while left > 0 && !pages.is_done() {
-        let read = if is_one_page { pages.read(client, left).await } else { pages.read_output(client, left).await };
+    while rows_left > 0 && !pages.is_done() {
+        let read = if is_one_page { pages.read(client, rows_left).await } else { pages.read_output(client, rows_left).await };
         let (page, body) = match read {
             Ok(read) => read,
-            Err(end) => {
+            Err(exit_status) => {
                 pages.release(client).await;
-                return end;
+                return exit_status;
             }
         };
-        left = left.saturating_sub(page.rows.len() as u64);
+        rows_left = rows_left.saturating_sub(page.rows.len() as u64);
         let print = move || match out::is_json() {
             true => out::try_print(String::from_utf8_lossy(&body)),
             false if keys_only => out::try_bytes(keys_text(&page.rows).as_bytes()),
@@ -300,8 +300,8 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
     }
     if let Some(next) = pages.next {
         let next = String::from_utf8_lossy(&next);
-        let place = if reverse { format!("before {next:?}") } else { format!("from {next:?} on") };
-        eprintln!("matrixkv: there may be more, {place}; --all prints all");
+        let position = if reverse { format!("before {next:?}") } else { format!("from {next:?} on") };
+        eprintln!("matrixkv: there may be more, {position}; --all prints all");
     }
     CommandStatus::Done
 }
@@ -337,8 +337,8 @@ fn rows_text(rows: &[(Bytes, Bytes)], ttls: &[RowTtl]) -> String {
     }
     let mut text = format!("{FIRST_LINE}\n");
     let mut ttl_lines = TtlLines::default();
-    for (place, (key, value)) in rows.iter().enumerate() {
-        if let Some(&Some((millis, stamp))) = ttls.get(place) {
+    for (index, (key, value)) in rows.iter().enumerate() {
+        if let Some(&Some((millis, stamp))) = ttls.get(index) {
             text.push_str(&ttl_lines.before_row(millis, stamp));
         }
         text.extend([&out::escape(key), "\t", &out::escape(value), "\n"]);
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn load_reads_back_each_ttl_with_its_own_stamp() {
+    fn load_reads_back_each_ttl_with_its_own_timestamp() {
         let ttls =
             [Some((5, Some(70))), None, Some((6, Some(70))), Some((7, None)), Some((8, Some(90))), Some((9, None))];
         let rows = ["a", "b", "c", "d", "e", "f"].map(|key| (Bytes::from(key), Bytes::from("v")));

@@ -22,10 +22,10 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 const LAG_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn verify(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> CommandStatus {
-    let verified = async { compare_laggards(env, client, run(env, client, delete_lost).await?).await };
+    let verified = async { retry_skipped_comparisons(env, client, run(env, client, delete_lost).await?).await };
     match verified.await.map(|verified| report(&verified)) {
-        Ok(CommandStatus::Done) => check_replication(client).await.unwrap_or_else(|end| end),
-        Ok(end) | Err(end) => end,
+        Ok(CommandStatus::Done) => check_replication(client).await.unwrap_or_else(|exit_status| exit_status),
+        Ok(exit_status) | Err(exit_status) => exit_status,
     }
 }
 
@@ -33,7 +33,7 @@ pub(super) async fn verify(env: &Platform, client: &Client<Platform>, delete_los
 /// would pass trivially.
 async fn check_replication(client: &Client<Platform>) -> Result<CommandStatus, CommandStatus> {
     let response = require_ok(client.request("GET", "/status", None, &[]).await)?;
-    let status: Status = decode(&response.body).map_err(|why| report_error(&why))?;
+    let status: Status = decode(&response.body).map_err(|error| report_error(&error))?;
     let lacking = status.shards_unavailable + if status.stores >= status.replicas { status.shards_short } else { 0 };
     if lacking == 0 {
         return Ok(CommandStatus::Done);
@@ -60,7 +60,7 @@ async fn run(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> Re
 
 /// Repeats the comparison of each shard's replicas until every shard has been compared in at least one response. In a
 /// busy cluster, each response may skip a different shard.
-async fn compare_laggards(
+async fn retry_skipped_comparisons(
     env: &Platform,
     client: &Client<Platform>,
     mut verified: Verified,
@@ -96,11 +96,11 @@ fn merge_comparisons(later: &mut Compared, earlier: &Compared) {
     later.equal = shards.saturating_sub(later.different.len() + later.undecided.len());
 }
 
-/// Sends `order` to `POST /verify`, or fetches the progress if it is `None`.
-async fn request_verify(client: &Client<Platform>, order: Option<Verify>) -> Result<Verified, CommandStatus> {
-    let body = order.as_ref().map(|order| serde_json::to_vec(order).expect("it is JSON")).unwrap_or_default();
-    let response = client.request(if order.is_some() { "POST" } else { "GET" }, "/verify", None, &body).await;
-    decode(&require_ok(response)?.body).map_err(|why| report_error(&why))
+/// Sends `request` to `POST /verify`, or fetches the progress if it is `None`.
+async fn request_verify(client: &Client<Platform>, request: Option<Verify>) -> Result<Verified, CommandStatus> {
+    let body = request.as_ref().map(|request| serde_json::to_vec(request).expect("it is JSON")).unwrap_or_default();
+    let response = client.request(if request.is_some() { "POST" } else { "GET" }, "/verify", None, &body).await;
+    decode(&require_ok(response)?.body).map_err(|error| report_error(&error))
 }
 
 /// Polls until no store is scrubbing, and either all stores satisfy `is_settled` or repairs stop making progress.
@@ -161,7 +161,7 @@ fn report(verified: &Verified) -> CommandStatus {
 
 fn describe_store(store: &VerifiedStore) -> String {
     let mut line = match (store.state, &store.damaged_file) {
-        (_, Some(why)) => format!("a file is damaged: {}", why.escape_debug()),
+        (_, Some(reason)) => format!("a file is damaged: {}", reason.escape_debug()),
         (ScrubState::Silent, _) => return "does not answer".into(),
         (ScrubState::Idle | ScrubState::Reading, _) => "has restarted before it read all data; verify again".into(),
         (ScrubState::Done, _) => format!("{} read", BinaryBytes(store.bytes_read)),

@@ -68,26 +68,26 @@ struct QuietPeriod {
 pub(super) async fn settled(env: &Platform, nodes: &[String], options: SettleOptions) -> CommandStatus {
     let began = env.now();
     let mut progress = ProgressReporter::new(began);
-    let mut calm = None;
+    let mut quiet = None;
     let mut denials = DenialTracker::default();
     loop {
         let now = env.now();
-        let looked = sample_cluster(env, nodes, options).await;
-        let is_final = denials.is_permanent(env, nodes, looked.as_ref().is_err_and(|unseen| unseen.is_denied)).await;
-        let wrong = match looked {
+        let sampled = sample_cluster(env, nodes, options).await;
+        let is_final = denials.is_permanent(env, nodes, sampled.as_ref().is_err_and(|error| error.is_denied)).await;
+        let problem = match sampled {
             Err(FetchError { message, .. }) if is_final => return report_error(&message),
             Ok(ClusterSample { unmet_condition: Some(message), .. }) | Err(FetchError { message, .. }) => Some(message),
-            Ok(look) => {
-                let calm = calm.get_or_insert(QuietPeriod {
+            Ok(sample) => {
+                let quiet = quiet.get_or_insert(QuietPeriod {
                     since: now,
-                    operators_started: look.operators_started,
-                    shards: look.shards,
+                    operators_started: sample.operators_started,
+                    shards: sample.shards,
                 });
                 // Merges do not run as operators, so detect them by a drop in the shard count.
-                if look.operators_started != calm.operators_started || look.shards < calm.shards {
+                if sample.operators_started != quiet.operators_started || sample.shards < quiet.shards {
                     Some("something moved".into())
-                } else if now.since(calm.since) >= options.quiet_period {
-                    report(&look, calm.since.since(began), now.since(calm.since));
+                } else if now.since(quiet.since) >= options.quiet_period {
+                    report(&sample, quiet.since.since(began), now.since(quiet.since));
                     return CommandStatus::Done;
                 } else {
                     progress.report(now, &format!("all is well, and nothing may move for {:?}", options.quiet_period));
@@ -95,29 +95,29 @@ pub(super) async fn settled(env: &Platform, nodes: &[String], options: SettleOpt
                 }
             }
         };
-        if let Some(why) = wrong {
-            calm = None;
+        if let Some(reason) = problem {
+            quiet = None;
             if now.since(began) > options.timeout {
-                return report_error(&format!("not settled after {:?}: {why}", options.timeout));
+                return report_error(&format!("not settled after {:?}: {reason}", options.timeout));
             }
-            progress.report(now, &why);
+            progress.report(now, &reason);
         }
         env.sleep(POLL_INTERVAL).await;
     }
 }
 
-fn report(ClusterSample { shards, stores, operators_started, .. }: &ClusterSample, took: Duration, calm: Duration) {
+fn report(ClusterSample { shards, stores, operators_started, .. }: &ClusterSample, elapsed: Duration, quiet: Duration) {
     let count = |count: &usize, noun: &str| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" });
-    let calm = if calm.is_zero() { String::new() } else { format!("; then nothing moved for {calm:.0?}") };
+    let quiet = if quiet.is_zero() { String::new() } else { format!("; then nothing moved for {quiet:.0?}") };
     let message = format!(
-        "{} on {}, fully replicated and balanced after {:.1}s{calm}",
+        "{} on {}, fully replicated and balanced after {:.1}s{quiet}",
         count(shards, "shard"),
         count(stores, "store"),
-        took.as_secs_f64()
+        elapsed.as_secs_f64()
     );
     out::result(
         &message,
-        json!({ "shards": shards, "stores": stores, "operators": operators_started, "seconds": took.as_secs_f64() }),
+        json!({ "shards": shards, "stores": stores, "operators": operators_started, "seconds": elapsed.as_secs_f64() }),
     );
 }
 
@@ -133,13 +133,13 @@ async fn sample_cluster(env: &Platform, nodes: &[String], options: SettleOptions
     let replicated = check_shards(&shards, &up, replicas);
     let running = operators.running.len();
     let busy = (running > 0).then(|| format!("{running} operators are under way"));
-    let others = options.stores.filter(|wanted| *wanted != up.len() as u64);
-    let others = others.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
+    let wrong_store_count = options.stores.filter(|wanted| *wanted != up.len() as u64);
+    let wrong_store_count = wrong_store_count.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
     // Report health problems first, since they explain most of the other unmet conditions.
-    let wrong = others.or_else(|| check_health(health, replicas)).or(replicated).or(busy);
+    let problem = wrong_store_count.or_else(|| check_health(health, replicas)).or(replicated).or(busy);
     let placement = PlacementSettings::from_settings(&get(env, nodes, "/config").await?);
     let in_use: Vec<&Store> = stores.stores.iter().filter(|store| up.contains(&store.store_id)).collect();
-    let unmet_condition = wrong.or_else(|| check_balance(&shards, &in_use, &placement, options.tolerance_percent));
+    let unmet_condition = problem.or_else(|| check_balance(&shards, &in_use, &placement, options.tolerance_percent));
     Ok(ClusterSample { shards: shards.len(), stores: up.len(), operators_started: operators.total, unmet_condition })
 }
 
@@ -251,9 +251,9 @@ impl PlacementSettings {
     }
 }
 
-/// Describes the first store whose replica or leader count is more than `even` percent off the average of the stores
+/// Describes the first store whose replica or leader count is more than `tolerance_percent` percent off the average of the stores
 /// that should hold as many.
-fn check_balance(shards: &[Shard], stores: &[&Store], placement: &PlacementSettings, even: f64) -> Option<String> {
+fn check_balance(shards: &[Shard], stores: &[&Store], placement: &PlacementSettings, tolerance_percent: f64) -> Option<String> {
     let mut held = BTreeMap::new();
     let mut led = BTreeMap::new();
     for replica in shards.iter().flat_map(|shard| &shard.replicas) {
@@ -264,7 +264,7 @@ fn check_balance(shards: &[Shard], stores: &[&Store], placement: &PlacementSetti
         let count = |store: &&Store| counts.get(&store.store_id).copied().unwrap_or_default();
         let average = group.iter().map(count).sum::<f64>() / group.len() as f64;
         // Always tolerate a difference of one.
-        let off = group.iter().find(|store| (count(store) - average).abs() > (average * even / 100.0).max(1.0))?;
+        let off = group.iter().find(|store| (count(store) - average).abs() > (average * tolerance_percent / 100.0).max(1.0))?;
         Some(format!("store {} has {} {what}; the average of its peers is {average:.0}", off.store_id, count(off)))
     };
     let replicas = placement.replica_balance_groups(stores).iter().find_map(|group| check(group, &held, "replicas"));

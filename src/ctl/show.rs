@@ -39,8 +39,8 @@ impl From<Vec<String>> for RenderedOutput {
 }
 
 impl RenderedOutput {
-    fn not_found(why: String) -> RenderedOutput {
-        RenderedOutput { lines: vec![why], status: CommandStatus::NotFound, shard_index: None }
+    fn not_found(reason: String) -> RenderedOutput {
+        RenderedOutput { lines: vec![reason], status: CommandStatus::NotFound, shard_index: None }
     }
 }
 
@@ -104,15 +104,15 @@ pub(super) fn status(status: Status, now: Duration) -> RenderedOutput {
 /// Renders `/status?can-stop=NODE`.
 pub(super) fn can_stop(status: Status, node: &str) -> RenderedOutput {
     let can_stop = &status.can_stop;
-    let (verdict, end) = match can_stop {
+    let (verdict, exit_status) = match can_stop {
         Some(CanStop { yes: true, .. }) => (format!("{node} can stop now"), CommandStatus::Done),
         Some(CanStop { yes: false, .. }) => (format!("{node} must NOT stop now:"), CommandStatus::Unhealthy),
         None => ("the answer does not say whether the node can stop".into(), CommandStatus::Failed),
     };
-    let obstacles = can_stop.iter().flat_map(|answer| &answer.obstacles).map(|why| format!("  {}", printable(why)));
+    let obstacles = can_stop.iter().flat_map(|check| &check.obstacles).map(|reason| format!("  {}", printable(reason)));
     RenderedOutput {
         lines: std::iter::once(verdict).chain(obstacles).chain(zone_notices(&status)).collect(),
-        status: end,
+        status: exit_status,
         shard_index: None,
     }
 }
@@ -137,7 +137,7 @@ fn shard_table(shards: &[Shard], names: &NodeNames) -> String {
             let bad = if replica.quarantined { "!" } else { "" };
             format!("{}{leads}{learns}{bad}", names.name_of(replica.store_id))
         });
-        let trouble = unserved.map(|why| match why {
+        let unavailability = unserved.map(|reason| match reason {
             Unserved::NoMajority => "(no majority)".to_owned(),
             Unserved::NoLeader => "(no leader)".to_owned(),
         });
@@ -145,7 +145,7 @@ fn shard_table(shards: &[Shard], names: &NodeNames) -> String {
             shard_id.to_string(),
             format!("[{}, {})", printable(&range.start), printable(&range.end)),
             format!("{}.{}", epoch.conf_ver, epoch.version),
-            replicas.chain(trouble).collect::<Vec<_>>().join("  "),
+            replicas.chain(unavailability).collect::<Vec<_>>().join("  "),
         ]);
     }
     table.to_string()
@@ -167,8 +167,8 @@ pub(super) fn shard_for_key(shards: Shards, key: &str, names: &NodeNames) -> Ren
 }
 
 fn first_shard(shards: &Shards, names: &NodeNames, is_wanted: impl Fn(&Shard) -> bool) -> Option<RenderedOutput> {
-    let place = shards.all().iter().position(is_wanted)?;
-    Some(RenderedOutput { shard_index: Some(place), ..shard_table(&shards.all()[place..=place], names).into() })
+    let index = shards.all().iter().position(is_wanted)?;
+    Some(RenderedOutput { shard_index: Some(index), ..shard_table(&shards.all()[index..=index], names).into() })
 }
 
 /// Renders `/explain`, with node names added to the stores.
@@ -276,8 +276,8 @@ pub(super) fn users(Users { users, .. }: Users) -> RenderedOutput {
 /// Formats a Unix time in seconds as a UTC timestamp.
 fn date(seconds: u64) -> String {
     // The end of the year 9999. `humantime` cannot format a later time.
-    const LAST: u64 = 253_402_300_799;
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(LAST))).to_string()
+    const SECONDS_MAX: u64 = 253_402_300_799;
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(SECONDS_MAX))).to_string()
 }
 
 /// Serializes `value` as JSON. A string keeps its quotes.
@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stores_in_a_text_get_their_names_once() {
+    fn annotate_adds_each_node_name_only_once() {
         let names = NodeNames(BTreeMap::from([(7, "a".into())]));
         let text = names.annotate("store-7, a (store-7), store-78 and store-\n");
         assert_eq!(text, format!("a (store-7), a (store-7), store-78 and store-{}", printable("\n")));

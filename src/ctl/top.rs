@@ -24,11 +24,11 @@ pub(super) async fn top(env: &Platform, nodes: &[String], once: bool) -> Command
     let refreshes = !once && !out::is_json() && stdout().is_terminal();
     loop {
         let response = send_request(env, nodes, "GET", "/top", &[]).await;
-        let end = print_response(response, |top| {
+        let exit_status = print_response(response, |top| {
             format!("{}{}", if refreshes { CLEAR_SCREEN } else { "" }, render(&top)).into()
         });
-        if !refreshes || end != CommandStatus::Done {
-            return end;
+        if !refreshes || exit_status != CommandStatus::Done {
+            return exit_status;
         }
         env.sleep(REFRESH_INTERVAL).await;
     }

@@ -42,12 +42,12 @@ pub(super) async fn txn(client: &Client<Platform>, TxnArgs { file, idempotency_k
     }
     let transaction = match read(file.as_deref().unwrap_or(Path::new("-"))) {
         Ok(transaction) => transaction,
-        Err(why) => return report_error(&why),
+        Err(error) => return report_error(&error),
     };
     let header = idempotency_key.as_deref().map(|name| ("idempotency-key", name));
     let body = match require_ok(client.request("POST", "/txn", header, show::json(&transaction).as_bytes()).await) {
-        Ok(answer) => answer.body,
-        Err(end) => return end,
+        Ok(response) => response.body,
+        Err(exit_status) => return exit_status,
     };
     let Some(result) = parse_txn_result(&body) else {
         eprintln!("matrixkv: this build cannot read the answer, so the transaction may have happened");

@@ -58,9 +58,9 @@ pub(super) async fn finish(env: &Platform, nodes: &[String], timeout: Duration) 
             return report(response);
         }
         if env.now() >= deadline {
-            let end = report(response);
+            let exit_status = report(response);
             if !has_begun {
-                return end;
+                return exit_status;
             }
             report_error(&format!("not finished after {timeout:?}; the upgrade ends by itself once all nodes are up"));
             return CommandStatus::Unknown;

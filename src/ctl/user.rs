@@ -103,13 +103,13 @@ pub(super) async fn wait_for_cluster(env: &Platform, nodes: &[String]) {
     let mut progress = ProgressReporter::new(env.now());
     let formed = async {
         loop {
-            let seen = match fetch_json::<Users>(env, nodes, "/users").await {
+            let readiness = match fetch_json::<Users>(env, nodes, "/users").await {
                 Ok(_) => fetch_json::<IgnoredAny>(env, nodes, "/ready").await,
-                Err(unseen) => Err(unseen),
+                Err(error) => Err(error),
             };
-            match seen {
-                Err(unseen) if !unseen.is_denied && tls_handshake_error(env, nodes).await.is_none() => {
-                    progress.report(env.now(), &unseen.message);
+            match readiness {
+                Err(error) if !error.is_denied && tls_handshake_error(env, nodes).await.is_none() => {
+                    progress.report(env.now(), &error.message);
                 }
                 _ => return,
             }
@@ -226,9 +226,9 @@ async fn add(env: &Platform, nodes: &[String], user: User) -> CommandStatus {
     // instead of granting the whole etcd keyspace.
     let prefixes_apply = user.prefixes_apply.then_some(true);
     let put = |token_hash| Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup };
-    let end = issue_token(env, nodes, &user.name, put).await;
+    let exit_status = issue_token(env, nodes, &user.name, put).await;
     if let Some(User { name, role, read, write, keyspace, prefixes_apply, backup, .. }) =
-        before.filter(|_| end != CommandStatus::Failed)
+        before.filter(|_| exit_status != CommandStatus::Failed)
     {
         if user.prefixes_apply && !prefixes_apply && keyspace == user.keyspace {
             eprintln!("matrixkv: warning: {name} had its whole keyspace, and now has only the keys with its prefixes");
@@ -240,7 +240,7 @@ async fn add(env: &Platform, nodes: &[String], user: User) -> CommandStatus {
             );
         }
     }
-    end
+    exit_status
 }
 
 /// Formats each of `rights` as its command-line option, paired with whether the rights of `user` imply it.
@@ -298,11 +298,11 @@ async fn issue_token(
         out::print(json!({ "name": name, "token": token }));
         return CommandStatus::Done;
     }
-    let end = print_done(response, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
-    if end == CommandStatus::Unknown {
+    let exit_status = print_done(response, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
+    if exit_status == CommandStatus::Unknown {
         eprintln!("matrixkv: if the command has taken effect for {name}, its token is {token}");
     }
-    end
+    exit_status
 }
 
 /// Prints the result of a grant or revocation, with the current rights of `user` if they are known.

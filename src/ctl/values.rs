@@ -81,13 +81,13 @@ mod tests {
         ] {
             assert_eq!(node(text, true).as_deref(), Ok(address));
         }
-        for (text, why) in [
+        for (text, expected) in [
             ("https://host:1", "--ca"),
             ("redis://host:1", "expected"),
             ("fd00::1", "brackets"),
             ("http://host:1/ui", "not host"),
         ] {
-            assert!(node(text, false).unwrap_err().contains(why), "{text}");
+            assert!(node(text, false).unwrap_err().contains(expected), "{text}");
         }
     }
 

@@ -32,7 +32,7 @@ pub(super) async fn verify(
     }
     let clock = match TargetClock::for_pairs(&ToolClient::new(env, nodes, give_up), &pairs).await {
         Ok(clock) => clock,
-        Err(why) => return progress::failed(&why),
+        Err(error) => return progress::failed(&error),
     };
     let mut all_equal = true;
     for node in nodes {
@@ -111,7 +111,7 @@ async fn read_back(
     // Use `/kv` if the key or value is not UTF-8, since the JSON of `/get` only carries text.
     let path = text.map_or_else(|| matrixkv_client::key_path(key), |(key, _)| get_path(key));
     loop {
-        let why = match ask_one(env, connection, node, "GET", &path, None, &[]).await {
+        let message = match ask_one(env, connection, node, "GET", &path, None, &[]).await {
             Ok(Answer { status: 200, body, .. }) => {
                 return match text {
                     Some((key, value)) => compare(key, value, &body),
@@ -126,7 +126,7 @@ async fn read_back(
             Err(error) => error.to_string(),
         };
         if env.now() >= deadline {
-            return Err(format!("{name:?}: {why}"));
+            return Err(format!("{name:?}: {message}"));
         }
         env.sleep(RETRY_DELAY).await;
     }

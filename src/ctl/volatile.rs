@@ -117,10 +117,10 @@ fn resolved(dir: &Path) -> Option<PathBuf> {
 impl Mount<'_> {
     /// Parses a line such as `36 25 8:1 /srv/a /data rw shared:1 - ext4 /dev/sda1 rw`.
     fn parse(line: &str) -> Option<Mount<'_>> {
-        let (places, source) = line.split_once(" - ")?;
-        let mut places = places.split(' ').skip(3);
-        let root = places.next()?;
-        let point = places.next()?.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\");
+        let (fields, source) = line.split_once(" - ")?;
+        let mut fields = fields.split(' ').skip(3);
+        let root = fields.next()?;
+        let point = fields.next()?.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\");
         Some(Mount { root, point: point.into(), fs_type: source.split(' ').next()? })
     }
 

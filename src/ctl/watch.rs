@@ -56,9 +56,9 @@ impl WatchArgs {
 pub(super) async fn watch(env: &Platform, client: &Client<Platform>, options: WatchArgs) -> CommandStatus {
     let begin = match (options.resume.as_deref().map(values::token), options.keys()) {
         (Some(Ok(token)), _) => Either::Left(async move { client.resume_watch(&token).await }),
-        (Some(Err(why)), _) => return usage_error(&why),
+        (Some(Err(reason)), _) => return usage_error(&reason),
         (None, Ok(keys)) => Either::Right(client.watch(keys, if options.list { Start::List } else { Start::Now })),
-        (None, Err(why)) => return usage_error(why),
+        (None, Err(reason)) => return usage_error(reason),
     };
     // Check connectivity first. A watch error does not reveal whether any node was reached, which the exit code must
     // report.
@@ -69,20 +69,20 @@ pub(super) async fn watch(env: &Platform, client: &Client<Platform>, options: Wa
         Ok(watch) => watch,
         Err(failure) => return report_failure(&failure),
     };
-    let end = print_events(env, &mut watch, options.count).await;
+    let exit_status = print_events(env, &mut watch, options.count).await;
     if out::is_json() {
         print_json(&Event::Position, &watch);
     } else {
         eprintln!("matrixkv: to go on from here: --resume {}", printable(&watch.token()));
     }
-    end
+    exit_status
 }
 
 /// Prints events until `count` changes have arrived, a signal is caught, or the watch fails permanently.
 async fn print_events(env: &Platform, watch: &mut Watch, mut count: Option<u64>) -> CommandStatus {
     let signalled = pin!(on_signal(env));
     let reader_gone = pin!(exit_on_closed_pipe());
-    let mut asked_to_end = select(signalled, reader_gone);
+    let mut stop_requested = select(signalled, reader_gone);
     // Announce that the watch is established. A script can start writing once it sees this line.
     if out::is_json() {
         print_json(&Event::Position, watch);
@@ -90,20 +90,20 @@ async fn print_events(env: &Platform, watch: &mut Watch, mut count: Option<u64>)
         eprintln!("matrixkv: watching");
     }
     while count != Some(0) {
-        let event = match select(&mut asked_to_end, pin!(watch.event())).await {
+        let event = match select(&mut stop_requested, pin!(watch.event())).await {
             Either::Left(_) => break,
             Either::Right((Ok(event), _)) => event,
             Either::Right((Err(failure), _)) => return report_failure(&failure),
         };
         match &event {
-            Event::Interrupted(why) => {
-                eprintln!("matrixkv: the watch is interrupted, and goes on when it can: {}", printable(why))
+            Event::Interrupted(reason) => {
+                eprintln!("matrixkv: the watch is interrupted, and goes on when it can: {}", printable(reason))
             }
             _ if out::is_json() => print_json(&event, watch),
             Event::Position => {}
             _ => out::print(line(&event)),
         }
-        count = count.map(|left| left - u64::from(is_change(&event)));
+        count = count.map(|remaining| remaining - u64::from(is_change(&event)));
     }
     CommandStatus::Done
 }
@@ -111,7 +111,7 @@ async fn print_events(env: &Platform, watch: &mut Watch, mut count: Option<u64>)
 /// Installs handlers for SIGINT and SIGTERM immediately, and returns a future that resolves when one arrives.
 fn on_signal(env: &Platform) -> impl Future<Output = ()> {
     let signal = stop_signal();
-    let (caught, heard) = oneshot::channel();
+    let (caught, received) = oneshot::channel();
     let sleeper = env.clone();
     env.spawn("signals", async move {
         signal.await;
@@ -120,7 +120,7 @@ fn on_signal(env: &Platform) -> impl Future<Output = ()> {
         sleeper.sleep(EXIT_TIMEOUT).await;
         process::exit(1);
     });
-    heard.map(drop)
+    received.map(drop)
 }
 
 /// Exits silently when the reader of standard output closes the pipe. The next write would detect that too, but there
@@ -161,7 +161,7 @@ fn print_json(event: &Event, watch: &Watch) {
     if let Event::Put { version, lifetime, is_listed, .. } = event {
         // Print the version as a string, since many JSON parsers round large integers.
         object.insert("version".into(), version.to_string().into());
-        object.extend(lifetime.map(|left| ("ttl-ms".into(), json!(left.as_millis() as u64))));
+        object.extend(lifetime.map(|remaining| ("ttl-ms".into(), json!(remaining.as_millis() as u64))));
         object.extend(is_listed.then(|| ("listed".into(), true.into())));
     }
     let token = if *event == Event::Position { Some(watch.token()) } else { watch.short_token() };

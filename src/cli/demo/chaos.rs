@@ -73,17 +73,17 @@ impl fmt::Display for ChaosStats {
     }
 }
 
-fn lock(tally: &Mutex<ChaosStats>) -> MutexGuard<'_, ChaosStats> {
-    tally.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(stats: &Mutex<ChaosStats>) -> MutexGuard<'_, ChaosStats> {
+    stats.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs the fault injection and the client. Returns only if a node cannot be killed or fails to come back.
-pub(super) async fn run(nodes: &mut [Node], dir: &Path, tally: &Mutex<ChaosStats>) -> Result<(), String> {
+pub(super) async fn run(nodes: &mut [Node], dir: &Path, stats: &Mutex<ChaosStats>) -> Result<(), String> {
     let env = RealEnv::new().into_platform();
     println!("\nnodes are killed from now on, one at a time:\n");
     tokio::select! {
-        outcome = kill_and_restart(env.rng(), nodes, dir, tally) => outcome,
-        () = write_and_read(&env, tally) => Ok(()),
+        outcome = kill_and_restart(env.rng(), nodes, dir, stats) => outcome,
+        () = write_and_read(&env, stats) => Ok(()),
     }
 }
 
@@ -92,10 +92,10 @@ async fn kill_and_restart(
     mut rng: Rng,
     nodes: &mut [Node],
     dir: &Path,
-    tally: &Mutex<ChaosStats>,
+    stats: &Mutex<ChaosStats>,
 ) -> Result<(), String> {
     let began = Instant::now();
-    let print_line = |what: String| println!("{:>5} s  {what:<30} {}", began.elapsed().as_secs(), lock(tally));
+    let print_line = |what: String| println!("{:>5} s  {what:<30} {}", began.elapsed().as_secs(), lock(stats));
     loop {
         tokio::time::sleep(KILL_INTERVAL).await;
         let victim = rng.below(u64::from(NODES)) as usize;
@@ -109,7 +109,7 @@ async fn kill_and_restart(
 }
 
 /// Repeatedly writes a random key and checks another, each through a random node.
-async fn write_and_read(env: &Platform, tally: &Mutex<ChaosStats>) {
+async fn write_and_read(env: &Platform, stats: &Mutex<ChaosStats>) {
     let mut rng = env.rng();
     let mut keys = vec![ExpectedValues::default(); KEYS];
     // Use a random key prefix, since the data directories may hold keys from an earlier demo.
@@ -125,9 +125,9 @@ async fn write_and_read(env: &Platform, tally: &Mutex<ChaosStats>) {
         match written {
             Ok(Answer { status: 200, .. }) => {
                 keys[key].acknowledged = Some(value);
-                let mut tally = lock(tally);
-                tally.written += 1;
-                tally.slowest = tally.slowest.max(began.elapsed());
+                let mut stats = lock(stats);
+                stats.written += 1;
+                stats.slowest = stats.slowest.max(began.elapsed());
             }
             Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) => keys[key].unknown.push(value),
             // The write certainly had no effect.
@@ -139,10 +139,10 @@ async fn write_and_read(env: &Platform, tally: &Mutex<ChaosStats>) {
             send_request(env, &mut connections, node, "GET", &get_path(&name(key)), "").await
         {
             let found = serde_json::from_slice::<Read>(&body).ok().and_then(|read| read.value.parse().ok());
-            lock(tally).read += 1;
+            lock(stats).read += 1;
             if !keys[key].allows(found) {
                 println!("LOST: {} is {found:?}, and should be {:?}", name(key), keys[key]);
-                lock(tally).lost += 1;
+                lock(stats).lost += 1;
             }
         }
         tokio::time::sleep(THINK_TIME).await;

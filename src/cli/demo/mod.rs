@@ -188,15 +188,15 @@ async fn supervise(nodes: &mut [Node], dir: &Path, is_chaos: bool) -> Result<(),
 
 /// Kills and restarts nodes until a signal arrives. Fails if an acknowledged write was lost.
 async fn run_chaos(nodes: &mut [Node], dir: &Path) -> Result<(), String> {
-    let tally = Mutex::default();
+    let stats = Mutex::default();
     tokio::select! {
         biased;
         () = next_signal() => {}
-        outcome = chaos::run(nodes, dir, &tally) => outcome?,
+        outcome = chaos::run(nodes, dir, &stats) => outcome?,
     }
-    let tally: chaos::ChaosStats = tally.into_inner().unwrap_or_else(PoisonError::into_inner);
-    println!("\nstopping; {tally}");
-    if tally.has_lost_writes() { Err("writes were lost".into()) } else { Ok(()) }
+    let stats: chaos::ChaosStats = stats.into_inner().unwrap_or_else(PoisonError::into_inner);
+    println!("\nstopping; {stats}");
+    if stats.has_lost_writes() { Err("writes were lost".into()) } else { Ok(()) }
 }
 
 async fn wait_until_ready(nodes: &mut [Node], dir: &Path) -> Result<(), String> {
@@ -219,9 +219,9 @@ async fn wait_until_ready(nodes: &mut [Node], dir: &Path) -> Result<(), String> 
             let members = usize::from(NODES - 1);
             waiting = converged::check_fault_tolerant(&env, &nodes[0].address(), REPLICAS, members).await.err();
         }
-        let Some(why) = waiting else { return Ok(()) };
+        let Some(reason) = waiting else { return Ok(()) };
         if began.elapsed() > START_TIMEOUT {
-            return Err(format!("not all nodes serve after {START_TIMEOUT:?}: {why}; logs are in {}", dir.display()));
+            return Err(format!("not all nodes serve after {START_TIMEOUT:?}: {reason}; logs are in {}", dir.display()));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

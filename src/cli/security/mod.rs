@@ -34,7 +34,7 @@ pub struct PortSecurity {
 
 /// Loads the node's secret or certificates, and completes `config` from the secret. Fails if untrusted clients could
 /// reach the data. `config.http_address` must be set.
-pub async fn protect(config: &mut Config) -> Result<PortSecurity, String> {
+pub async fn secure_ports(config: &mut Config) -> Result<PortSecurity, String> {
     let tls = read_tls(config)?;
     let security = &config.security;
     if tls.is_some() && (security.client_cert_auth || security.token_auth) {

@@ -124,11 +124,11 @@ async fn copy_keys(
             let pair_bytes = kv.key.len() + kv.value.len();
             // The etcd layer rejects larger writes, so a client could never update such a key.
             if pair_bytes > REQUEST_BYTES {
-                let why = format!(
+                let reason = format!(
                     "{} has {pair_bytes} bytes with its value; {REQUEST_BYTES} are valid",
                     abbreviate_key(&kv.key)
                 );
-                return Err(Failure::Invalid(format!("the key {why}")));
+                return Err(Failure::Invalid(format!("the key {reason}")));
             }
             bytes += pair_bytes;
             changes.push((closed.rows.current(&kv.key), Some(current_value(kv))));

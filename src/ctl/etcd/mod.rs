@@ -69,7 +69,7 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: EtcdCommand) 
             EtcdCommand::Import { source, user } => {
                 let source = match source.into_endpoint() {
                     Ok(source) => source,
-                    Err(why) => return Ok(usage_error(&why)),
+                    Err(error) => return Ok(usage_error(&error)),
                 };
                 let name = match user {
                     Some(name) => match find_user(&tool, &name).await? {
@@ -165,17 +165,17 @@ async fn list(tool: &ToolClient, keyspaces: &Keyspaces<'_>) -> Result<CommandSta
     Ok(CommandStatus::Done)
 }
 
-async fn delete(keyspaces: &Keyspaces<'_>, title: &str, is_sure: bool) -> Result<CommandStatus, Failure> {
+async fn delete(keyspaces: &Keyspaces<'_>, title: &str, is_confirmed: bool) -> Result<CommandStatus, Failure> {
     let Some(keyspace) = keyspaces.list().await?.into_iter().find(|keyspace| keyspace.title() == title) else {
         eprintln!("matrixkv: there is no keyspace {title:?}; `ctl etcd list` shows them");
         return Ok(CommandStatus::NotFound);
     };
     let revision = keyspace.head().map_or_else(String::new, |head| format!(", at revision {}", head.revision));
     print_line!("to be deleted: the keyspace {title} ({}{revision})", state_name(&keyspace));
-    if !is_sure {
-        let why = "nothing is changed yet; with --yes its keys and leases are gone for good. Stop its clients first, \
+    if !is_confirmed {
+        let message = "nothing is changed yet; with --yes its keys and leases are gone for good. Stop its clients first, \
                    since its revisions begin again at 1";
-        return Err(Failure::Invalid(why.into()));
+        return Err(Failure::Invalid(message.into()));
     }
     keyspaces.delete(&keyspace.name).await.inspect_err(|_| {
         eprintln!("matrixkv: the keyspace may be closed; the same command goes on with the deletion");

@@ -95,8 +95,8 @@ impl Source {
     pub async fn open(Endpoint { address, tls, login }: Endpoint) -> Result<Source, Failure> {
         let env = RealEnv::connected(None, tls).into_platform();
         let socket = env.connect(&address).await.map_err(|error| Failure::NotNow(error.to_string()))?;
-        let of_tasks = env.clone();
-        let spawner = Spawner(Arc::new(move |task| of_tasks.spawn("etcd client", task)));
+        let task_env = env.clone();
+        let spawner = Spawner(Arc::new(move |task| task_env.spawn("etcd client", task)));
         let connection = Connection::open(Box::new(socket), &address, spawner).await;
         let connection = connection.map_err(|status| Failure::NotNow(format!("{address}: {status}")))?;
         let mut source = Source { env, address, connection };
@@ -190,9 +190,9 @@ impl Source {
 
     /// Awaits `call` for up to [`TIMEOUT`], and adds the method and address to any error.
     async fn with_timeout<R>(&self, method: &str, call: impl Future<Output = Result<R, Status>>) -> Result<R, Failure> {
-        let failed = |why: String| Failure::NotNow(format!("{method} at {}: {why}", self.address));
-        let answer = within(&self.env, TIMEOUT, call).await;
-        answer
+        let failed = |error: String| Failure::NotNow(format!("{method} at {}: {error}", self.address));
+        let response = within(&self.env, TIMEOUT, call).await;
+        response
             .ok_or_else(|| failed(format!("no answer within {TIMEOUT:?}")))?
             .map_err(|status| failed(status.to_string()))
     }

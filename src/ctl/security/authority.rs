@@ -99,14 +99,14 @@ pub fn verify(
     }
     let chain = std::slice::from_ref(certificate);
     let checked = if hosts.is_empty() { authorities.check_client(chain) } else { authorities.check_node(chain) };
-    let end = checked.map_err(|why| {
+    let expires_at = checked.map_err(|error| {
         format!(
             "{} would not verify it. Either the CA's key does not fit that file, or `matrixkv cert ca` has not made this \
-             authority: then sign with the tool that has. The check found: {why}",
+             authority: then sign with the tool that has. The check found: {error}",
             ca.display()
         )
     })?;
-    if i128::from(end.as_secs()) < OffsetDateTime::now_utc().unix_timestamp().into() {
+    if i128::from(expires_at.as_secs()) < OffsetDateTime::now_utc().unix_timestamp().into() {
         return Err(format!(
             "the authority in {} has expired; docs/security.md has the steps to another",
             ca.display()
@@ -132,6 +132,6 @@ fn params(name: &str, hosts: Vec<String>, validity: Range<OffsetDateTime>) -> Re
     Ok(params)
 }
 
-fn issue_error(why: impl std::fmt::Display) -> String {
-    format!("no certificate is made: {why}")
+fn issue_error(error: impl std::fmt::Display) -> String {
+    format!("no certificate is made: {error}")
 }

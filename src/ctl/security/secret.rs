@@ -36,7 +36,7 @@ impl Secret {
     /// files.
     pub fn read(path: &Path) -> Result<Secret, String> {
         let text = read_pem(path)?;
-        let invalid = |why: &str| format!("{}: {why}; `matrixkv secret FILE` writes a secret", path.display());
+        let invalid = |reason: &str| format!("{}: {reason}; `matrixkv secret FILE` writes a secret", path.display());
         let sections = pem::parse_many(text).map_err(|_| invalid("it is not valid PEM"))?;
         let with_label = |label: &str| Vec::from_iter(sections.iter().filter(|section| section.tag().ends_with(label)));
         let authority_key = match with_label("PRIVATE KEY")[..] {

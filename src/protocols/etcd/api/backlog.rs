@@ -17,7 +17,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::{
     host::{Limits, attach_permit},
-    mvcc::Shared,
+    mvcc::SharedResources,
 };
 
 /// The time within which a client must read a response, or its connection is closed. The node's other client ports use
@@ -85,7 +85,7 @@ impl Backlog {
     }
 
     /// Resolves when a response has been unread for too long, so that the connection must be closed.
-    pub async fn until_overdue(&self, shared: &Shared) {
+    pub async fn until_overdue(&self, shared: &SharedResources) {
         loop {
             if self.lock().is_empty() {
                 self.has_unread.notified().await;
@@ -93,7 +93,7 @@ impl Backlog {
             let shortages = shared.memory_shortages();
             shared.host.sleep(CHECK_INTERVAL).await;
             let timeout = if shared.memory_shortages() == shortages { UNREAD_TIMEOUT } else { SHORTAGE_UNREAD_TIMEOUT };
-            if self.lock().first_key_value().is_some_and(|(_, made)| shared.host.now().since(*made) >= timeout) {
+            if self.lock().first_key_value().is_some_and(|(_, created_at)| shared.host.now().since(*created_at) >= timeout) {
                 return;
             }
         }

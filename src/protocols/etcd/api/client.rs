@@ -42,8 +42,8 @@ pub struct Responses {
 
 /// Returns the status for a failed connection, after which a write may have been applied. Servers use the same code,
 /// `UNKNOWN`, only for locks and elections.
-fn connection_error(why: impl Display) -> Status {
-    Status::new(Code::UNKNOWN, format!("the connection has failed: {why}"))
+fn connection_error(error: impl Display) -> Status {
+    Status::new(Code::UNKNOWN, format!("the connection has failed: {error}"))
 }
 
 impl Connection {
@@ -94,7 +94,7 @@ impl Connection {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let requests = Requests(sender);
         requests.send(first);
-        let frames = stream::poll_fn(move |context| receiver.poll_recv(context).map(|it| it.map(Frame::data).map(Ok)));
+        let frames = stream::poll_fn(move |context| receiver.poll_recv(context).map(|frame| frame.map(Frame::data).map(Ok)));
         Ok((requests, self.send(method, StreamBody::new(frames).boxed_unsync()).await?))
     }
 

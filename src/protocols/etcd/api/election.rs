@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::{
     guard::{CallOptions, guard_stream},
     methods::Method,
-    outbound::Outbound,
+    outbound::ResponseSender,
     session::Session,
 };
 use crate::{
@@ -38,12 +38,12 @@ const DEFAULT_TTL: i64 = 60;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// etcd's enum values for compare targets, compare results, sort orders and sort targets.
-const CREATE: i32 = 1;
-const MOD: i32 = 2;
-const GREATER: i32 = 1;
-const ASCEND: i32 = 1;
-const DESCEND: i32 = 2;
-const BY_CREATE: i32 = 2;
+const COMPARE_CREATE: i32 = 1;
+const COMPARE_MOD: i32 = 2;
+const COMPARE_GREATER: i32 = 1;
+const SORT_ASCEND: i32 = 1;
+const SORT_DESCEND: i32 = 2;
+const SORT_BY_CREATE: i32 = 2;
 
 /// The state of one `Lock` or `Campaign` call.
 struct Candidate {
@@ -65,31 +65,31 @@ pub(crate) async fn campaign(
     options: CallOptions,
 ) -> Result<Bytes, Status> {
     let request = decode::<LockRequest>(request)?;
-    let shared = Arc::clone(&session.mirror().shared);
-    let (place, (mut sender, outcome)) = (shared.stream_permit()?, oneshot::channel());
+    let shared = Arc::clone(&session.cache().shared);
+    let (permit, (mut sender, outcome)) = (shared.stream_permit()?, oneshot::channel());
     let run = async move {
-        let _place = place;
+        let _permit = permit;
         let mut candidate = match session.enqueue(request).await {
             Ok(enqueued) => enqueued,
             Err(status) => return drop(sender.send(Err(status))),
         };
-        let led = tokio::select! {
+        let leadership = tokio::select! {
             biased;
             () = sender.closed() => Err(Status::DEADLINE_EXCEEDED),
             // Keep the key on shutdown, so that the client keeps its place when it retries on another node.
-            () = session.mirror().host().stopped() => return drop(sender.send(Err(Status::STOPPED))),
+            () = session.cache().host().stopped() => return drop(sender.send(Err(Status::STOPPED))),
             // The caller of this function enforces the deadline, as it does for any other call.
-            ended = guard_stream(&session, CallOptions { deadline: None, ..options }) => ended.map(|()| 0),
+            outcome = guard_stream(&session, CallOptions { deadline: None, ..options }) => outcome.map(|()| 0),
             revision = session.wait_until_leader(&mut candidate) => revision,
         };
-        let has_failed = led.is_err();
+        let has_failed = leadership.is_err();
         let response = |header| match method {
             Method::Lock => frame(&LockResponse { header, key: candidate.leader_key.key.clone() }),
             _ => frame(&CampaignResponse { header, leader: Some(candidate.leader_key.clone()) }),
         };
-        let is_gone = sender.send(led.map(|revision| response(session.header(revision)))).is_err();
-        if has_failed || is_gone {
-            let stopped = session.mirror().host().stopped();
+        let is_client_gone = sender.send(leadership.map(|revision| response(session.header(revision)))).is_err();
+        if has_failed || is_client_gone {
+            let stopped = session.cache().host().stopped();
             select(pin!(session.withdraw(&candidate)), stopped).await;
         }
     };
@@ -98,11 +98,11 @@ pub(crate) async fn campaign(
 }
 
 fn is_created_at(key: &Bytes, revision: i64) -> Compare {
-    Compare { target: CREATE, key: key.clone(), create_revision: Some(revision), ..Compare::default() }
+    Compare { target: COMPARE_CREATE, key: key.clone(), create_revision: Some(revision), ..Compare::default() }
 }
 
 fn is_written_at(key: &Bytes, revision: i64) -> Compare {
-    Compare { target: MOD, key: key.clone(), mod_revision: Some(revision), ..Compare::default() }
+    Compare { target: COMPARE_MOD, key: key.clone(), mod_revision: Some(revision), ..Compare::default() }
 }
 
 fn get(key: &Bytes) -> RequestOp {
@@ -112,8 +112,8 @@ fn get(key: &Bytes) -> RequestOp {
     }
 }
 
-fn put(own: &LeaderKey, value: Bytes) -> RequestOp {
-    let put = PutRequest { key: own.key.clone(), value, lease: own.lease, ..PutRequest::default() };
+fn put(leader_key: &LeaderKey, value: Bytes) -> RequestOp {
+    let put = PutRequest { key: leader_key.key.clone(), value, lease: leader_key.lease, ..PutRequest::default() };
     RequestOp { request_put: Some(put), ..RequestOp::default() }
 }
 
@@ -132,7 +132,7 @@ fn candidates_range(name: &[u8]) -> KeyRange {
 fn read_candidate(name: &[u8], sort_order: i32, max_create_revision: i64) -> RequestOp {
     let KeyRange { start, end } = candidates_range(name);
     let range = RangeRequest { key: start.into(), range_end: end.into(), limit: 1, ..RangeRequest::default() };
-    let range = RangeRequest { sort_order, sort_target: BY_CREATE, max_create_revision, ..range };
+    let range = RangeRequest { sort_order, sort_target: SORT_BY_CREATE, max_create_revision, ..range };
     RequestOp { request_range: Some(range), ..RequestOp::default() }
 }
 
@@ -162,18 +162,18 @@ impl Session {
             Method::Unlock => self.run(TxnRequest::from_op(delete(&decode::<UnlockRequest>(request)?.key))).await?,
             Method::Leader => {
                 let read = self
-                    .run(TxnRequest::from_op(read_candidate(&decode::<LockRequest>(request)?.name, ASCEND, 0)))
+                    .run(TxnRequest::from_op(read_candidate(&decode::<LockRequest>(request)?.name, SORT_ASCEND, 0)))
                     .await?;
                 let kv = Some(read.first_kv().ok_or(Status::NO_ELECTED_LEADER)?.clone());
                 return Ok(frame(&LeaderResponse { header: self.header(read.revision()), kv }));
             }
             _ => {
                 let ProclaimRequest { leader, value } = decode(request)?;
-                let own = leader.ok_or(Status::LEADER_MISSING)?;
+                let leader_key = leader.ok_or(Status::LEADER_MISSING)?;
                 if method == Method::Proclaim {
-                    self.proclaim(&own, value).await?
+                    self.proclaim(&leader_key, value).await?
                 } else {
-                    self.run(only_if(vec![is_created_at(&own.key, own.rev)], delete(&own.key))).await?
+                    self.run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev)], delete(&leader_key.key))).await?
                 }
             }
         };
@@ -182,13 +182,13 @@ impl Session {
 
     /// Streams the current leader of an election, and then each change of the leader or its value. A slow client gets
     /// only the latest state.
-    pub async fn observe(&self, request: LockRequest, out: &Outbound) -> Result<(), Status> {
-        let listener = self.mirror().subscriptions().listen();
+    pub async fn observe(&self, request: LockRequest, out: &ResponseSender) -> Result<(), Status> {
+        let listener = self.cache().subscriptions().listen();
         let mut sent = None;
         let subscription = listener.subscribe(candidates_range(&request.name), 0);
         loop {
             let read = self
-                .park_and_read(&[&subscription], TxnRequest::from_op(read_candidate(&request.name, ASCEND, 0)))
+                .park_and_read(&[&subscription], TxnRequest::from_op(read_candidate(&request.name, SORT_ASCEND, 0)))
                 .await?;
             if read.first_kv().is_some() && read.first_kv() != sent.as_ref() {
                 sent = read.first_kv().cloned();
@@ -203,9 +203,9 @@ impl Session {
         self.transact(Method::Txn, txn, bytes).await
     }
 
-    async fn proclaim(&self, own: &LeaderKey, value: Bytes) -> Result<TxnResponse, Status> {
+    async fn proclaim(&self, leader_key: &LeaderKey, value: Bytes) -> Result<TxnResponse, Status> {
         // Compare with revision 1 at least, because a create revision of zero would match a missing key.
-        let response = self.run(only_if(vec![is_created_at(&own.key, own.rev.max(1))], put(own, value))).await?;
+        let response = self.run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev.max(1))], put(leader_key, value))).await?;
         if response.succeeded { Ok(response) } else { Err(Status::NOT_ELECTED) }
     }
 
@@ -233,32 +233,32 @@ impl Session {
 
     /// Waits until the candidate leads, and returns a revision at which it does. Each candidate watches only its
     /// predecessor, so a release wakes only one waiter.
-    async fn wait_until_leader(&self, waiter: &mut Candidate) -> Result<i64, Status> {
-        let own = waiter.leader_key.clone();
-        let listener = self.mirror().subscriptions().listen();
-        let of_own = listener.subscribe(KeyRange::of_key(&own.key), 0);
-        let mut of_predecessor = None::<Subscription>;
-        let mut look = only_if(vec![is_created_at(&own.key, own.rev)], read_candidate(&own.name, DESCEND, own.rev - 1));
-        look.success.push(get(&own.key));
+    async fn wait_until_leader(&self, candidate: &mut Candidate) -> Result<i64, Status> {
+        let leader_key = candidate.leader_key.clone();
+        let listener = self.cache().subscriptions().listen();
+        let own_subscription = listener.subscribe(KeyRange::of_key(&leader_key.key), 0);
+        let mut predecessor_subscription = None::<Subscription>;
+        let mut query = only_if(vec![is_created_at(&leader_key.key, leader_key.rev)], read_candidate(&leader_key.name, SORT_DESCEND, leader_key.rev - 1));
+        query.success.push(get(&leader_key.key));
         loop {
-            let subscriptions = Vec::from_iter(of_predecessor.iter().chain([&of_own]));
-            let read = self.park_and_read(&subscriptions, look.clone()).await?;
+            let subscriptions = Vec::from_iter(predecessor_subscription.iter().chain([&own_subscription]));
+            let read = self.park_and_read(&subscriptions, query.clone()).await?;
             if !read.succeeded {
                 return Err(Status::SESSION_EXPIRED);
             }
             let Some(predecessor) = read.first_kv().map(|kv| KeyRange::of_key(&kv.key)) else {
-                let is_taken_over = read.first_kv_of(1).is_some_and(|kv| kv.mod_revision != waiter.written_revision);
-                return if is_taken_over { self.claim(waiter).await } else { Ok(read.revision()) };
+                let is_taken_over = read.first_kv_of(1).is_some_and(|kv| kv.mod_revision != candidate.written_revision);
+                return if is_taken_over { self.rewrite_leader_key(candidate).await } else { Ok(read.revision()) };
             };
             // The key does not lead yet, so no earlier call has been told that it does, though such a call may still be
             // waiting too.
-            waiter.is_first_to_lead = true;
-            if of_predecessor.as_ref().is_some_and(|watched| watched.range == predecessor) {
+            candidate.is_first_to_lead = true;
+            if predecessor_subscription.as_ref().is_some_and(|watched| watched.range == predecessor) {
                 probe!(Etcd, "a candidate for an etcd lock waits");
                 listener.woken().await;
             } else {
                 // The predecessor may have been deleted before this subscription, so read again instead of waiting.
-                of_predecessor = Some(listener.subscribe(predecessor, 1));
+                predecessor_subscription = Some(listener.subscribe(predecessor, 1));
             }
         }
     }
@@ -266,7 +266,7 @@ impl Session {
     /// Rewrites the key of a candidate that has become the leader, after a later call with the same lease has
     /// overwritten the key. A call that gives up deletes the key only if its own write is still the latest, so the
     /// rewrite keeps that later call from deleting it.
-    async fn claim(&self, candidate: &Candidate) -> Result<i64, Status> {
+    async fn rewrite_leader_key(&self, candidate: &Candidate) -> Result<i64, Status> {
         let LeaderKey { key, rev, lease, .. } = &candidate.leader_key;
         let put = PutRequest { key: key.clone(), lease: *lease, ignore_value: true, ..PutRequest::default() };
         let put = RequestOp { request_put: Some(put), ..RequestOp::default() };
@@ -283,7 +283,7 @@ impl Session {
                 subscription.try_park(i64::MAX);
             }
             match self.run(read.clone()).await {
-                Err(why) if why.code == Code::UNAVAILABLE => self.mirror().host().sleep(RETRY_DELAY).await,
+                Err(status) if status.code == Code::UNAVAILABLE => self.cache().host().sleep(RETRY_DELAY).await,
                 outcome => return outcome,
             }
         }
@@ -297,7 +297,7 @@ impl Session {
             // The current holder may have repeated its call, so delete the key only if an older candidate exists.
             let KeyRange { start, end } = candidates_range(&leader_key.name);
             let is_oldest =
-                Compare { result: GREATER, range_end: end.into(), ..is_created_at(&start.into(), leader_key.rev - 1) };
+                Compare { result: COMPARE_GREATER, range_end: end.into(), ..is_created_at(&start.into(), leader_key.rev - 1) };
             let unless_oldest = TxnRequest { compare: vec![is_oldest], success: Vec::new(), failure: vec![remove] };
             remove = RequestOp { request_txn: Some(unless_oldest), ..RequestOp::default() };
         }
@@ -305,9 +305,9 @@ impl Session {
         probe!(Etcd, "a candidate for an etcd lock leaves the queue");
         // A retry is safe, because the deletion applies only while the key still has this call's write. Retry on a full
         // disk or a memory shortage too, because both are temporary.
-        let may_pass = |why: Status| matches!(why.code, Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED);
-        while self.run(withdrawal.clone()).await.is_err_and(may_pass) {
-            self.mirror().host().sleep(RETRY_DELAY).await;
+        let is_transient = |status: Status| matches!(status.code, Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED);
+        while self.run(withdrawal.clone()).await.is_err_and(is_transient) {
+            self.cache().host().sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -8,7 +8,7 @@ use matrixkv_base::types::Instant;
 use super::session::Session;
 use crate::{
     format::{Status, schema::Field},
-    mvcc::KeyspaceMirror,
+    mvcc::KeyspaceCache,
 };
 
 /// The interval at which a stream checks its login, and its node's contact with the cluster.
@@ -35,23 +35,23 @@ pub(crate) struct CallOptions {
 /// Runs until a stream must end, and returns the reason. It runs beside the stream's work, so it also ends a stream
 /// that is busy, idle or blocked on its client.
 pub(crate) async fn guard_stream(session: &Session, options: CallOptions) -> Result<(), Status> {
-    let host = session.mirror().host();
+    let host = session.cache().host();
     loop {
-        let left = options.deadline.map(|deadline| deadline.since(host.now()));
-        if left == Some(Duration::ZERO) {
+        let remaining = options.deadline.map(|deadline| deadline.since(host.now()));
+        if remaining == Some(Duration::ZERO) {
             return Err(Status::DEADLINE_EXCEEDED);
         }
-        host.sleep(left.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL)).await;
+        host.sleep(remaining.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL)).await;
         session.require_valid_login()?;
         if options.needs_leader {
-            let mirror = session.mirror();
-            if host.now().since(mirror.confirmed_at()) > HEAD_AGE_MAX {
-                let mut sync = pin!(mirror.sync());
+            let cache = session.cache();
+            if host.now().since(cache.confirmed_at()) > HEAD_AGE_MAX {
+                let mut sync = pin!(cache.sync_head());
                 while host.with_timeout(CHECK_INTERVAL, &mut sync).await.is_none() {
-                    require_leader(mirror)?;
+                    require_leader(cache)?;
                 }
             }
-            require_leader(mirror)?;
+            require_leader(cache)?;
         }
     }
 }
@@ -59,16 +59,16 @@ pub(crate) async fn guard_stream(session: &Session, options: CallOptions) -> Res
 /// Fails if this node has lost contact with the cluster. The same check ends streams and rejects new calls, so that a
 /// client whose stream was ended does not hang at the same node again. Contact is tested by reading the keyspace's head
 /// row. A read that fails fast, such as under overload, counts only if the failures persist.
-pub(crate) fn require_leader(mirror: &KeyspaceMirror) -> Result<(), Status> {
-    let host = mirror.host();
-    let unanswered = mirror.unreachable_for();
-    let is_cut_off = host.is_isolated();
-    if unanswered < CHECK_INTERVAL && !is_cut_off {
+pub(crate) fn require_leader(cache: &KeyspaceCache) -> Result<(), Status> {
+    let host = cache.host();
+    let unreachable_for = cache.unreachable_for();
+    let is_isolated = host.is_isolated();
+    if unreachable_for < CHECK_INTERVAL && !is_isolated {
         return Ok(());
     }
     let timeout = host.scale_timeout(LEADER_TIMEOUT);
     // Do not send the client away if stalled disks are the cause, because no other node could read the keyspace's head
     // row either. The host needs time to detect a stall, so query it before the timeout has expired.
-    let is_stall = host.is_quorum_stalled(&mirror.rows.head(), timeout);
-    if (is_cut_off || unanswered >= timeout) && !is_stall { Err(Status::NO_LEADER) } else { Ok(()) }
+    let is_stall = host.is_quorum_stalled(&cache.rows.head(), timeout);
+    if (is_isolated || unreachable_for >= timeout) && !is_stall { Err(Status::NO_LEADER) } else { Ok(()) }
 }

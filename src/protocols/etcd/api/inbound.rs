@@ -19,7 +19,7 @@ use crate::{
         schema::Field,
     },
     host::{Budget, Permit, Pool},
-    mvcc::Shared,
+    mvcc::SharedResources,
 };
 
 /// The maximum size of a request in a streaming call. Such a request contains at most two keys.
@@ -32,8 +32,8 @@ const JSON_VALUES_MAX: usize = 1 << 16;
 const PROGRESS_BYTES: usize = 64 << 10;
 
 /// Reads the request messages of one call from its HTTP body.
-pub(crate) struct Inbound {
-    shared: Arc<Shared>,
+pub(crate) struct RequestReader {
+    shared: Arc<SharedResources>,
     body: Body,
     /// The fields of the request message if the client uses JSON, or `None` for gRPC.
     json: Option<&'static [Field]>,
@@ -45,9 +45,9 @@ pub(crate) struct Inbound {
     receive_deadline: Option<(Instant, usize)>,
 }
 
-impl Inbound {
-    pub fn new(shared: Arc<Shared>, body: Body, json: Option<&'static [Field]>) -> Inbound {
-        Inbound {
+impl RequestReader {
+    pub fn new(shared: Arc<SharedResources>, body: Body, json: Option<&'static [Field]>) -> RequestReader {
+        RequestReader {
             shared,
             body,
             json,
@@ -147,12 +147,12 @@ impl Inbound {
         }
         let host = &*self.shared.host;
         let length = self.buffer.len();
-        self.receive_deadline.take_if(|(_, enough)| length >= *enough);
-        let (due, _) = *self
+        self.receive_deadline.take_if(|(_, extend_at)| length >= *extend_at);
+        let (deadline, _) = *self
             .receive_deadline
             .get_or_insert((host.now() + self.shared.limits.request_timeout, length + PROGRESS_BYTES));
-        let late = || Status::unavailable("the request did not arrive in time (limits.request-deadline)");
-        host.with_timeout(due.since(host.now()), self.body.frame()).await.ok_or_else(late)
+        let timed_out = || Status::unavailable("the request did not arrive in time (limits.request-deadline)");
+        host.with_timeout(deadline.since(host.now()), self.body.frame()).await.ok_or_else(timed_out)
     }
 
     /// Removes the first JSON value from the buffer if it is complete, and converts it to protobuf.

@@ -52,7 +52,7 @@ fn parse_integral_float(value: &Value) -> Option<i64> {
 }
 
 fn encode_field(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(), Status> {
-    let wrong = |expected: &str| Status::invalid(format_args!("{} must be {expected}", field.name));
+    let invalid = |expected: &str| Status::invalid(format_args!("{} must be {expected}", field.name));
     let text = value.as_str();
     let signed = || {
         value
@@ -63,24 +63,24 @@ fn encode_field(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(
     };
     let owned;
     let wire = match field.kind {
-        Kind::Signed => WireValue::Number(signed().ok_or_else(|| wrong("a whole number of 64 bits"))?),
+        Kind::Signed => WireValue::Number(signed().ok_or_else(|| invalid("a whole number of 64 bits"))?),
         Kind::Unsigned => {
             let number =
                 value.as_u64().or_else(|| text?.parse().ok()).or_else(|| parse_integral_float(value)?.try_into().ok());
-            WireValue::Number(number.ok_or_else(|| wrong("a whole number from 0"))?)
+            WireValue::Number(number.ok_or_else(|| invalid("a whole number from 0"))?)
         }
         Kind::Enum => {
-            let by_name = field.enum_values.iter().position(|name| Some(*name) == text).map(|place| place as u64);
+            let by_name = field.enum_values.iter().position(|name| Some(*name) == text).map(|index| index as u64);
             let number = by_name.or_else(signed).filter(|number| *number < field.enum_values.len() as u64);
-            WireValue::Number(number.ok_or_else(|| wrong(&format!("one of {}", field.enum_values.join(", "))))?)
+            WireValue::Number(number.ok_or_else(|| invalid(&format!("one of {}", field.enum_values.join(", "))))?)
         }
-        Kind::Bool => WireValue::Number(value.as_bool().ok_or_else(|| wrong("true or false"))?.into()),
-        Kind::Text => WireValue::Bytes(text.ok_or_else(|| wrong("a string"))?.as_bytes()),
+        Kind::Bool => WireValue::Number(value.as_bool().ok_or_else(|| invalid("true or false"))?.into()),
+        Kind::Text => WireValue::Bytes(text.ok_or_else(|| invalid("a string"))?.as_bytes()),
         Kind::Bytes => {
             let decode = |text: &str| ALPHABETS.iter().find_map(|alphabet| alphabet.decode(text).ok());
             // Retry without line breaks, which the `base64` command and MIME encoders insert.
             let decoded = text.and_then(|text| decode(text).or_else(|| decode(&text.replace(['\r', '\n'], ""))));
-            owned = decoded.ok_or_else(|| wrong("a string in base64"))?;
+            owned = decoded.ok_or_else(|| invalid("a string in base64"))?;
             WireValue::Bytes(&owned)
         }
         Kind::Message(fields) => {

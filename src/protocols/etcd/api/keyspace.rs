@@ -5,7 +5,7 @@ use std::sync::{Arc, Once};
 use futures_util::future::select;
 
 use crate::{
-    mvcc::{KeyspaceMirror, Shared},
+    mvcc::{KeyspaceCache, SharedResources},
     write::{Writer, follower},
 };
 
@@ -13,29 +13,29 @@ use crate::{
 pub(crate) struct Keyspace {
     writer: Arc<Writer>,
     /// Ensures that the background task which [follows](follower::follow) the keyspace is started only once.
-    following: Once,
+    follower_started: Once,
 }
 
 impl Keyspace {
-    pub fn new(shared: Arc<Shared>, name: &str) -> Keyspace {
-        Keyspace { writer: Arc::new(Writer::new(Arc::new(KeyspaceMirror::new(shared, name)))), following: Once::new() }
+    pub fn new(shared: Arc<SharedResources>, name: &str) -> Keyspace {
+        Keyspace { writer: Arc::new(Writer::new(Arc::new(KeyspaceCache::new(shared, name)))), follower_started: Once::new() }
     }
 
-    pub fn mirror(&self) -> &KeyspaceMirror {
-        &self.writer.mirror
+    pub fn cache(&self) -> &KeyspaceCache {
+        &self.writer.cache
     }
 
     pub fn writer(&self) -> &Arc<Writer> {
         &self.writer
     }
 
-    pub fn is_followed(&self) -> bool {
-        self.following.is_completed()
+    pub fn has_follower_task(&self) -> bool {
+        self.follower_started.is_completed()
     }
 
     /// Starts the background task that follows the keyspace until the node stops, unless it is already running.
     pub fn follow(&self) {
-        self.following.call_once(|| {
+        self.follower_started.call_once(|| {
             let writer = self.writer.clone();
             let follow = async move {
                 select(Box::pin(follower::follow(writer.clone())), writer.host().stopped()).await;

@@ -20,7 +20,7 @@ use crate::{
         rows::RowKeys,
     },
     host::{Budget, Host, Limits, Pool, Storage},
-    mvcc::{Shared, restore},
+    mvcc::{SharedResources, restore},
     write::{handover, routing},
 };
 
@@ -33,7 +33,7 @@ const LEASE_SCAN_INTERVAL: Duration = Duration::from_secs(20);
 /// The etcd layer of a node. Every node has one, even without an etcd port, because a keyspace's writes and leases are
 /// handled by whichever node leads the shard that stores the keyspace's head row.
 pub struct Layer {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedResources>,
     keyspaces: Mutex<BTreeMap<String, Arc<Keyspace>>>,
     /// The size meters by keyspace name. They are separate from `keyspaces`, because each entry there takes a share of
     /// the cache memory, which a keyspace that is only measured does not need.
@@ -44,7 +44,7 @@ pub struct Layer {
 impl Layer {
     /// Creates the layer. `url` is the URL of this node's etcd port, if it has one.
     pub fn new(host: Box<dyn Host>, storage: Box<dyn Storage>, config: &Config, url: Option<String>) -> Layer {
-        let shared = Arc::new(Shared::new(host, storage, Limits::new(config)));
+        let shared = Arc::new(SharedResources::new(host, storage, Limits::new(config)));
         Layer { shared, keyspaces: Mutex::default(), meters: Mutex::default(), members: Members::new(url) }
     }
 
@@ -65,7 +65,7 @@ impl Layer {
     pub(crate) fn local_watchers(&self) -> BTreeMap<String, u64> {
         self.all_keyspaces()
             .iter()
-            .map(|keyspace| (keyspace.mirror().name.clone(), keyspace.mirror().subscriptions().count() as u64))
+            .map(|keyspace| (keyspace.cache().name.clone(), keyspace.cache().subscriptions().count() as u64))
             .collect()
     }
 
@@ -105,9 +105,9 @@ impl Layer {
     /// Returns the latest revision of the keyspace of `user` that this node has seen, or zero if it has seen none.
     pub(crate) fn known_revision(&self, user: &str) -> i64 {
         let own = self.keyspace(user);
-        if own.mirror().is_replaced() { self.keyspace("") } else { own }
-            .mirror()
-            .known()
+        if own.cache().is_replaced() { self.keyspace("") } else { own }
+            .cache()
+            .cached_head()
             .map_or(0, |head| head.revision)
     }
 
@@ -120,10 +120,10 @@ impl Layer {
     /// Opens a session for `caller` in its keyspace. The first session in a cluster reserves the layer's key range.
     pub(crate) async fn session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
         let mut keyspace = self.keyspace(caller.keyspace());
-        if keyspace.mirror().known().is_none() || !keyspace.is_followed() {
+        if keyspace.cache().cached_head().is_none() || !keyspace.has_follower_task() {
             self.shared.host.reserve_range().await?;
         }
-        if keyspace.mirror().may_be_replaced() {
+        if keyspace.cache().may_be_replaced() {
             keyspace = Box::pin(self.resolve_unused_keyspace(keyspace)).await?;
         }
         keyspace.follow();
@@ -135,13 +135,13 @@ impl Layer {
     /// leadership.
     pub async fn supervise(&self) -> Infallible {
         let host = &self.shared.host;
-        let mut seen = 0;
-        let mut due = host.now();
+        let mut last_version = 0;
+        let mut next_scan = host.now();
         loop {
-            let leaderships = host.leadership_version();
-            if leaderships != 0 && (leaderships != seen || host.now() >= due) && self.follow_leases().await.is_ok() {
-                seen = leaderships;
-                due = host.now() + LEASE_SCAN_INTERVAL;
+            let version = host.leadership_version();
+            if version != 0 && (version != last_version || host.now() >= next_scan) && self.follow_leases().await.is_ok() {
+                last_version = version;
+                next_scan = host.now() + LEASE_SCAN_INTERVAL;
             }
             host.sleep(SUPERVISE_INTERVAL).await;
         }
@@ -170,12 +170,12 @@ impl Layer {
     /// have done so, in which case the user keeps its own keyspace.
     async fn resolve_unused_keyspace(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
         match self.shared.read_default_owner().await? {
-            Some(owner) if *owner == own.mirror().name => {
-                let is_unused = own.mirror().known().is_some() || own.mirror().sync().await?.is_unused();
+            Some(owner) if *owner == own.cache().name => {
+                let is_unused = own.cache().cached_head().is_some() || own.cache().sync_head().await?.is_unused();
                 Ok(if is_unused { self.keyspace("") } else { own })
             }
             Some(_) => Ok(own),
-            None if !own.mirror().sync().await?.is_unused() || self.keyspace("").mirror().sync().await?.is_unused() => {
+            None if !own.cache().sync_head().await?.is_unused() || self.keyspace("").cache().sync_head().await?.is_unused() => {
                 Ok(own)
             }
             None => Err(Status::new(

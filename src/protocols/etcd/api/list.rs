@@ -8,7 +8,7 @@ use bytes::Bytes;
 use matrixkv_base::probe::probe;
 use prost::{Message, encoding::message};
 
-use super::{backlog::Backlog, json, outbound::Outbound};
+use super::{backlog::Backlog, json, outbound::ResponseSender};
 use crate::{
     format::{
         Cause, Error, Status,
@@ -17,7 +17,7 @@ use crate::{
     },
     host::{Budget, Permit, Pool, attach_permit},
     mvcc::{
-        Draft, KeyspaceMirror, View,
+        Draft, KeyspaceCache, View,
         range::{RangeCursor, bytes_of},
     },
 };
@@ -28,7 +28,7 @@ const BUFFERED_PAGES_MAX: usize = 4;
 const KVS_FIELD: u32 = 2;
 /// The maximum size of the key-value pairs in a response: the largest message that gRPC clients accept, minus room for
 /// the other fields.
-const BYTES_MAX: usize = i32::MAX as usize - 256;
+const RESPONSE_BYTES_MAX: usize = i32::MAX as usize - 256;
 /// The delay before retrying after a failed read, or while there is no memory.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -49,18 +49,18 @@ pub(crate) async fn read(
     draft: &Draft<'_>,
     request: &RangeRequest,
 ) -> Result<(RangeResponse, Option<StreamedRange>), Error> {
-    let mirror = draft.view.mirror;
+    let cache = draft.view.cache;
     request.check_revision(&draft.view).await?;
-    let mut listing = RangeCursor::new(draft, request, request.keys_wanted());
+    let mut cursor = RangeCursor::new(draft, request, request.keys_to_read());
     let mut response = RangeResponse::default();
-    let mut budget = Some(Budget::new(mirror.host(), Pool::Lists, BUFFERED_PAGES_MAX * mirror.limits().part_bytes));
+    let mut budget = Some(Budget::new(cache.host(), Pool::Lists, BUFFERED_PAGES_MAX * cache.limits().part_bytes));
     let mut keys = 0;
     let mut bytes = 0;
     loop {
         // On a memory shortage, drop the buffered pages and switch to streaming. Range reads that kept their pages
         // while waiting for more memory could deadlock each other.
-        let make_long = || (budget, response.kvs) = (None, Vec::new());
-        let Some(page) = next_page(mirror, &mut listing, make_long).await? else { break };
+        let switch_to_streaming = || (budget, response.kvs) = (None, Vec::new());
+        let Some(page) = next_page(cache, &mut cursor, switch_to_streaming).await? else { break };
         for kv in page {
             response.more = keys == request.keys_max();
             if response.more {
@@ -73,13 +73,13 @@ pub(crate) async fn read(
                 (budget, response.kvs) = (None, Vec::new());
             }
         }
-        if bytes > BYTES_MAX {
+        if bytes > RESPONSE_BYTES_MAX {
             return Err(Error::exhausted("the answer exceeds the 2 GB of a message; ask for fewer keys"));
         }
     }
     let head = draft.view.head().await?;
-    (response.header, response.count) = (mirror.shared.header(head.revision), listing.count);
-    let long = budget.is_none().then(|| {
+    (response.header, response.count) = (cache.shared.header(head.revision), cursor.count);
+    let streamed = budget.is_none().then(|| {
         let revision = if request.revision > 0 { request.revision } else { head.revision };
         StreamedRange {
             request: RangeRequest { revision, ..request.clone() },
@@ -88,7 +88,7 @@ pub(crate) async fn read(
             bytes,
         }
     });
-    Ok((response, long))
+    Ok((response, streamed))
 }
 
 impl StreamedRange {
@@ -97,33 +97,33 @@ impl StreamedRange {
         self.bytes
     }
 
-    /// Streams the whole response. `opening` is the framed response without the key-value pairs, which can be appended
+    /// Streams the whole response. `response_prefix` is the framed response without the key-value pairs, which can be appended
     /// because protobuf allows any field order.
     pub async fn send(
         &self,
-        mirror: &KeyspaceMirror,
-        opening: Bytes,
+        cache: &KeyspaceCache,
+        response_prefix: Bytes,
         is_json: bool,
-        out: &Outbound,
+        out: &ResponseSender,
     ) -> Result<(), Status> {
         probe!(Etcd, "a long etcd list is sent in pieces");
         let mut first = Vec::new();
         if is_json {
-            json::write_message(&opening[PREFIX_BYTES..], RangeResponse::fields(), &mut first);
+            json::write_message(&response_prefix[PREFIX_BYTES..], RangeResponse::fields(), &mut first);
             first.pop();
             first.extend(br#","kvs":["#);
         } else {
-            first.extend(&opening);
-            grpc::set_length(&mut first, opening.len() - PREFIX_BYTES + self.bytes);
+            first.extend(&response_prefix);
+            grpc::set_length(&mut first, response_prefix.len() - PREFIX_BYTES + self.bytes);
         }
         out.send(first.into()).await?;
-        let draft = Draft::new(View::new(mirror, mirror.limits().request_timeout));
-        let mut listing = RangeCursor::new(&draft, &self.request, self.keys);
+        let draft = Draft::new(View::new(cache, cache.limits().request_timeout));
+        let mut cursor = RangeCursor::new(&draft, &self.request, self.keys);
         let mut keys = 0;
         let mut bytes = 0;
         while keys < self.keys {
-            let permit = wait_for_memory(mirror, &out.backlog).await;
-            let page = next_page(mirror, &mut listing, || {}).await?;
+            let permit = wait_for_memory(cache, &out.backlog).await;
+            let page = next_page(cache, &mut cursor, || {}).await?;
             let page_bytes: usize = page.iter().flatten().map(|kv| message::encoded_len(KVS_FIELD, kv)).sum();
             bytes += page_bytes;
             // Check the page against the first pass before sending it, so that the client never gets the last byte of a
@@ -132,39 +132,39 @@ impl StreamedRange {
             let is_same = draft.view.head().await?.generation == self.generation
                 && if is_last { bytes == self.bytes } else { bytes < self.bytes };
             let Some(page) = page.filter(|_| is_same) else { return Err(Status::COMPACTED) };
-            let mut piece = Vec::with_capacity(page_bytes);
+            let mut chunk = Vec::with_capacity(page_bytes);
             for kv in page {
                 if is_json {
-                    piece.extend((keys > 0).then_some(b','));
-                    json::write_message(&kv.encode_to_vec(), KeyValue::fields(), &mut piece);
+                    chunk.extend((keys > 0).then_some(b','));
+                    json::write_message(&kv.encode_to_vec(), KeyValue::fields(), &mut chunk);
                 } else {
-                    message::encode(KVS_FIELD, &kv, &mut piece);
+                    message::encode(KVS_FIELD, &kv, &mut chunk);
                 }
                 keys += 1;
             }
-            if !piece.is_empty() {
-                out.send(attach_permit(piece.into(), permit)).await?;
+            if !chunk.is_empty() {
+                out.send(attach_permit(chunk.into(), permit)).await?;
             }
         }
         if is_json { out.send(Bytes::from_static(b"]}")).await } else { Ok(()) }
     }
 }
 
-/// Reads the next page of `listing`. After the first page, transient errors are retried until the deadline, because
+/// Reads the next page of `cursor`. After the first page, transient errors are retried until the deadline, because
 /// failing would waste all pages read so far.
 async fn next_page(
-    mirror: &KeyspaceMirror,
-    listing: &mut RangeCursor<'_>,
+    cache: &KeyspaceCache,
+    cursor: &mut RangeCursor<'_>,
     mut free_memory: impl FnMut(),
 ) -> Result<Option<Vec<KeyValue>>, Error> {
-    let host = mirror.host();
-    let deadline = mirror.host().now() + mirror.limits().request_timeout;
-    let is_passing = |why: &Error| why.is_transient() || why.is(Cause::NoMemory);
+    let host = cache.host();
+    let deadline = cache.host().now() + cache.limits().request_timeout;
+    let is_retryable = |error: &Error| error.is_transient() || error.is(Cause::NoMemory);
     loop {
-        match listing.next().await {
-            Err(why) if is_passing(&why) && listing.count > 0 && host.now() < deadline => {
-                if why.is(Cause::NoMemory) {
-                    mirror.shared.record_shortage();
+        match cursor.next().await {
+            Err(error) if is_retryable(&error) && cursor.count > 0 && host.now() < deadline => {
+                if error.is(Cause::NoMemory) {
+                    cache.shared.record_shortage();
                     free_memory();
                 }
                 host.sleep(RETRY_DELAY).await;
@@ -176,14 +176,14 @@ async fn next_page(
 
 /// Waits for the memory for one chunk. The wait is finite, because connections that do not read their responses are
 /// eventually closed.
-async fn wait_for_memory(mirror: &KeyspaceMirror, backlog: &Backlog) -> Permit<'static> {
+async fn wait_for_memory(cache: &KeyspaceCache, backlog: &Backlog) -> Permit<'static> {
     // Allow extra room for JSON, where base64 makes a page a third larger.
-    let bytes = mirror.limits().part_bytes / 2 * 3;
-    let room = backlog.reserve(bytes).await;
+    let bytes = cache.limits().part_bytes / 2 * 3;
+    let share_permit = backlog.reserve(bytes).await;
     loop {
-        if let Some(permit) = mirror.shared.reserve_memory(Pool::Events, bytes) {
-            return Box::new((room, permit));
+        if let Some(permit) = cache.shared.reserve_memory(Pool::Events, bytes) {
+            return Box::new((share_permit, permit));
         }
-        mirror.host().sleep(RETRY_DELAY).await;
+        cache.host().sleep(RETRY_DELAY).await;
     }
 }

@@ -25,10 +25,10 @@ use crate::format::{
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The action of an [`AlarmRequest`] that lists the alarms.
-const GET: i32 = 0;
-const DEACTIVATE: i32 = 2;
+const ALARM_GET: i32 = 0;
+const ALARM_DEACTIVATE: i32 = 2;
 /// The type of the only alarm that is ever raised.
-const NO_SPACE: i32 = 1;
+const ALARM_NO_SPACE: i32 = 1;
 /// The state in a [`HealthCheckResponse`] of a healthy node.
 const SERVING: i32 = 1;
 const NOT_SERVING: i32 = 2;
@@ -54,8 +54,8 @@ pub(crate) async fn handle_cluster_call(
             return Err(Status::new(Code::NOT_FOUND, "unknown service"));
         }
         Method::Health => {
-            let serves = !host.is_stopping() && probes::require_serving(&layer.shared).await.is_ok();
-            frame(&HealthCheckResponse { status: if serves { SERVING } else { NOT_SERVING } })
+            let is_serving = !host.is_stopping() && probes::require_serving(&layer.shared).await.is_ok();
+            frame(&HealthCheckResponse { status: if is_serving { SERVING } else { NOT_SERVING } })
         }
         Method::AuthStatus => {
             decode::<Empty>(request)?;
@@ -71,13 +71,13 @@ pub(crate) async fn handle_cluster_call(
 }
 
 fn alarms(layer: &Layer, AlarmRequest { action, alarm, .. }: AlarmRequest) -> Result<Vec<AlarmMember>, Status> {
-    let full = layer.shared.host.full_nodes().into_iter().map(|member_id| AlarmMember { member_id, alarm: NO_SPACE });
+    let full = layer.shared.host.full_nodes().into_iter().map(|member_id| AlarmMember { member_id, alarm: ALARM_NO_SPACE });
     match action {
         // The type `NONE` matches all alarms.
-        GET => Ok(full.filter(|_| alarm <= NO_SPACE).collect()),
+        ALARM_GET => Ok(full.filter(|_| alarm <= ALARM_NO_SPACE).collect()),
         // The response lists the disarmed alarms. There are none, because `NOSPACE` clears itself once there is space,
         // and not before.
-        DEACTIVATE => Ok(Vec::new()),
+        ALARM_DEACTIVATE => Ok(Vec::new()),
         _ => Err(Status::new(Code::UNIMPLEMENTED, "matrixkv: no alarm can be set; use `matrixkv ctl status`")),
     }
 }
@@ -140,12 +140,12 @@ async fn quorum_status(
     }
     let session = layer.session(caller).await?;
     let _in_flight = session.caller.admit(route.kind)?;
-    let head = session.measured_sync(route.kind, &Bytes::new()).await?;
+    let head = session.sync_head_with_metrics(route.kind, &Bytes::new()).await?;
     let status = StatusResponse {
         leader: if head.node != 0 { head.node } else { leader() },
         raft_index: head.commits,
         raft_applied_index: head.commits,
         ..node_status(layer, head.revision)
     };
-    Ok((status, Some(session.mirror().name.clone())))
+    Ok((status, Some(session.cache().name.clone())))
 }

@@ -47,8 +47,8 @@ impl Members {
         let (mut urls, mut members) = (self.urls.lock().expect("no holder panics"), Vec::new());
         for (Node { id, name, peer_url, .. }, response) in nodes.into_iter().zip(responses) {
             urls.extend(response.map(|url| (id, url)));
-            let silent = || Status::unavailable(format_args!("{name} has not told this node its URL yet"));
-            let url = urls.get(&id).ok_or_else(silent)?;
+            let unknown_url = || Status::unavailable(format_args!("{name} has not told this node its URL yet"));
+            let url = urls.get(&id).ok_or_else(unknown_url)?;
             if !url.is_empty() {
                 members.push(Member { id, name, peer_urls: vec![peer_url], client_urls: vec![url.clone()] });
             }

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use crate::{
     format::{Error, rows::RowKeys},
-    mvcc::Shared,
+    mvcc::SharedResources,
 };
 
 /// A result is cached for this many times the duration of its measurement.
@@ -32,33 +32,33 @@ pub struct KeyspaceSizes {
 
 /// The last result of a [`SizeMeter`], and when its next measurement is due.
 #[derive(Default)]
-struct State {
+struct MeterState {
     last: Option<KeyspaceSizes>,
-    due: Instant,
+    next_measurement_at: Instant,
     is_running: bool,
 }
 
 /// Measures the size of one keyspace in the background, and caches the result.
 pub(crate) struct SizeMeter {
-    shared: Arc<Shared>,
+    shared: Arc<SharedResources>,
     rows: RowKeys,
-    state: Mutex<State>,
+    state: Mutex<MeterState>,
     finished: Notify,
 }
 
 impl SizeMeter {
-    pub fn new(shared: Arc<Shared>, name: &str) -> SizeMeter {
+    pub fn new(shared: Arc<SharedResources>, name: &str) -> SizeMeter {
         SizeMeter { shared, rows: RowKeys::for_keyspace(name), state: Mutex::default(), finished: Notify::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, MeterState> {
         self.state.lock().expect("no holder panics")
     }
 
     /// Returns the cached result, and starts a new measurement in the background if one is due.
     pub fn last(self: &Arc<Self>) -> Option<KeyspaceSizes> {
         let (now, mut state) = (self.shared.host.now(), self.lock());
-        if !state.is_running && now >= state.due {
+        if !state.is_running && now >= state.next_measurement_at {
             state.is_running = true;
             self.shared.host.spawn("measure an etcd keyspace", Box::pin(self.clone().run(now)));
         }
@@ -67,10 +67,10 @@ impl SizeMeter {
 
     /// Returns the latest result like [`Self::last`], but first waits briefly for a running measurement.
     pub async fn wait_for_latest(self: &Arc<Self>) -> Option<KeyspaceSizes> {
-        let ended = self.finished.notified();
+        let finished = self.finished.notified();
         self.last();
         if self.lock().is_running {
-            self.shared.host.with_timeout(WAIT_TIMEOUT, ended).await;
+            self.shared.host.with_timeout(WAIT_TIMEOUT, finished).await;
         }
         self.lock().last
     }
@@ -80,9 +80,9 @@ impl SizeMeter {
         let now = self.shared.host.now();
         // A failed measurement has spent most of its time waiting, so its duration does not reflect its cost. Retry
         // soon.
-        let lasts = if sizes.is_some() { now.since(began) * CACHE_DURATION_FACTOR } else { WAIT_TIMEOUT };
+        let cache_duration = if sizes.is_some() { now.since(began) * CACHE_DURATION_FACTOR } else { WAIT_TIMEOUT };
         let mut state = self.lock();
-        *state = State { last: sizes.or(state.last), due: now + lasts, is_running: false };
+        *state = MeterState { last: sizes.or(state.last), next_measurement_at: now + cache_duration, is_running: false };
         self.finished.notify_waiters();
     }
 

@@ -92,9 +92,9 @@ impl Route {
         };
         found.ok_or_else(|| {
             let words = path.to_ascii_lowercase();
-            let instead = UNIMPLEMENTED_HINTS.iter().find(|(keys, _)| keys.iter().any(|key| words.contains(key)));
-            let instead = instead.map_or("this port serves the v3 API of etcd", |(_, instead)| instead);
-            Status::new(Code::UNIMPLEMENTED, format!("matrixkv: {path:.100} is not implemented; {instead}"))
+            let hint = UNIMPLEMENTED_HINTS.iter().find(|(keys, _)| keys.iter().any(|key| words.contains(key)));
+            let hint = hint.map_or("this port serves the v3 API of etcd", |(_, hint)| hint);
+            Status::new(Code::UNIMPLEMENTED, format!("matrixkv: {path:.100} is not implemented; {hint}"))
         })
     }
 }

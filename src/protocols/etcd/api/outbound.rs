@@ -9,21 +9,21 @@ use super::{backlog::Backlog, session::Session};
 use crate::format::Status;
 
 /// Sends the responses of a streaming call to its client.
-pub(crate) struct Outbound {
+pub(crate) struct ResponseSender {
     pub sender: mpsc::Sender<Result<Bytes, Status>>,
     pub session: Arc<Session>,
     pub backlog: Arc<Backlog>,
 }
 
-impl Outbound {
+impl ResponseSender {
     /// Sends a framed response, after waiting for the client to accept the earlier ones.
     pub async fn send(&self, response: Bytes) -> Result<(), Status> {
-        let response = self.backlog.track(response, self.session.mirror().host().now());
-        let place = self.sender.reserve().await.map_err(|_| Status::unavailable("the client has gone"))?;
+        let response = self.backlog.track(response, self.session.cache().host().now());
+        let permit = self.sender.reserve().await.map_err(|_| Status::unavailable("the client has gone"))?;
         // Check the login before each response, so that a removed user gets no more data while the periodic check is
         // asleep.
         self.session.require_valid_login()?;
-        place.send(Ok(response));
+        permit.send(Ok(response));
         Ok(())
     }
 }

@@ -36,7 +36,7 @@ impl MessagePadder {
     pub fn poll(&mut self, poll_list: impl FnOnce() -> Poll<Item>) -> Poll<Item> {
         if self.failure.is_none() {
             self.failure = match ready!(poll_list()) {
-                Some(Ok(piece)) => return Poll::Ready(self.send(piece)),
+                Some(Ok(chunk)) => return Poll::Ready(self.send(chunk)),
                 Some(Err(status)) => Some(status),
                 None if self.unsent == 0 => return Poll::Ready(None),
                 // The stream's task was dropped. Report an error, because a padded message must never pass as a valid
@@ -51,9 +51,9 @@ impl MessagePadder {
         Poll::Ready(self.send(Bytes::from_static(&fields[..fields.len().min(self.unsent)])))
     }
 
-    fn send(&mut self, piece: Bytes) -> Item {
-        self.unsent -= piece.len();
-        Some(Ok(piece))
+    fn send(&mut self, chunk: Bytes) -> Item {
+        self.unsent -= chunk.len();
+        Some(Ok(chunk))
     }
 }
 
@@ -67,18 +67,18 @@ mod tests {
     #[test]
     fn truncated_range_response_is_padded_and_then_fails() {
         let opening = RangeResponse { count: 9, ..RangeResponse::default() }.encode_to_vec();
-        for (missing, end) in [(7, Some(Status::COMPACTED)), (40_000, Some(Status::COMPACTED)), (40_001, None)] {
-            let mut filler = MessagePadder::new(opening.len() + missing);
-            let mut items = [Ok(opening.clone().into())].into_iter().chain(end.clone().map(Err));
+        for (missing, failure) in [(7, Some(Status::COMPACTED)), (40_000, Some(Status::COMPACTED)), (40_001, None)] {
+            let mut padder = MessagePadder::new(opening.len() + missing);
+            let mut items = [Ok(opening.clone().into())].into_iter().chain(failure.clone().map(Err));
             let mut message = Vec::new();
             let status = loop {
-                match filler.poll(|| Poll::Ready(items.next())) {
-                    Poll::Ready(Some(Ok(piece))) => message.extend(piece),
+                match padder.poll(|| Poll::Ready(items.next())) {
+                    Poll::Ready(Some(Ok(chunk))) => message.extend(chunk),
                     Poll::Ready(Some(Err(status))) => break status,
                     _ => panic!("it has no failure"),
                 }
             };
-            assert_eq!((message.len(), status), (opening.len() + missing, end.unwrap_or(Status::STOPPED)));
+            assert_eq!((message.len(), status), (opening.len() + missing, failure.unwrap_or(Status::STOPPED)));
             assert!(RangeResponse::decode(&message[..]).unwrap().more);
         }
     }

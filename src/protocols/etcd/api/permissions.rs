@@ -118,7 +118,7 @@ impl Session {
         // Skip the lease id zero, which would match all keys without a lease.
         let Some(prefixes) = self.writable_prefixes().filter(|_| lease != 0) else { return Ok(()) };
         let read = || async {
-            let mut draft = Draft::new(View::new(self.mirror(), self.memory_timeout));
+            let mut draft = Draft::new(View::new(self.cache(), self.memory_timeout));
             LeasedKeys::all_have_prefix(&mut draft, lease, &prefixes).await
         };
         require(Box::pin(self.read_with_retries(&TxnRequest::default(), read)).await?)

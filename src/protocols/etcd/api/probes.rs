@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::layer::Layer;
 use crate::{
     format::{Code, Status, rows},
-    mvcc::Shared,
+    mvcc::SharedResources,
 };
 
 /// Returns the HTTP status and the JSON body of the endpoint at `uri`.
@@ -16,8 +16,8 @@ pub(crate) async fn handle_probe(layer: &Layer, uri: &Uri) -> Result<(StatusCode
     let health = match uri.path() {
         "/version" => {
             let version = &layer.shared.limits.version;
-            let of_cluster = format!("{}.0", version.rsplit_once('.').map_or("", |(minor, _)| minor));
-            return Ok((StatusCode::OK, json!({ "etcdserver": version, "etcdcluster": of_cluster })));
+            let cluster_version = format!("{}.0", version.rsplit_once('.').map_or("", |(minor, _)| minor));
+            return Ok((StatusCode::OK, json!({ "etcdserver": version, "etcdcluster": cluster_version })));
         }
         "/livez" => return Ok((StatusCode::OK, json!({ "health": "true" }))),
         "/health" | "/readyz" if host.is_stopping() => Err(Status::STOPPED),
@@ -28,8 +28,8 @@ pub(crate) async fn handle_probe(layer: &Layer, uri: &Uri) -> Result<(StatusCode
         "/health" if has("serializable=true") => Ok(()),
         "/health" | "/readyz" => require_serving(&layer.shared).await,
         _ => {
-            let why = "matrixkv: the calls of etcd's v3 API take POST; metrics and the console are on the HTTP port";
-            return Err(Status::new(Code::NOT_FOUND, why));
+            let reason = "matrixkv: the calls of etcd's v3 API take POST; metrics and the console are on the HTTP port";
+            return Err(Status::new(Code::NOT_FOUND, reason));
         }
     };
     Ok(match health {
@@ -43,7 +43,7 @@ pub(crate) async fn handle_probe(layer: &Layer, uri: &Uri) -> Result<(StatusCode
 }
 
 /// Fails unless the node is ready and can read a row of the layer from a quorum.
-pub(crate) async fn require_serving(shared: &Shared) -> Result<(), Status> {
+pub(crate) async fn require_serving(shared: &SharedResources) -> Result<(), Status> {
     shared.host.readiness().await?;
     shared.host.require_registered()?;
     shared.storage.get(rows::default_owner_key()).await?;

@@ -59,9 +59,9 @@ impl Layer {
     pub fn local_report(&self) -> Vec<KeyspaceReport> {
         let mut reports = Vec::new();
         for keyspace in self.all_keyspaces() {
-            let Some(head) = keyspace.mirror().known().filter(|_| !keyspace.mirror().is_replaced()) else { continue };
-            let name = keyspace.mirror().name.clone();
-            let watchers = keyspace.mirror().subscriptions().count() as u64;
+            let Some(head) = keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced()) else { continue };
+            let name = keyspace.cache().name.clone();
+            let watchers = keyspace.cache().subscriptions().count() as u64;
             let is_here = keyspace.writer().has_sequencer() && head.node == self.shared.host.identity().1;
             let (sizes, sequencer) =
                 if is_here { (self.meter(&name).last(), self.node_name(head.node)) } else { (None, None) };

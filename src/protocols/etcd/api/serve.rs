@@ -14,7 +14,7 @@ use super::{
     backlog::Backlog,
     election,
     guard::{CallOptions, LEADER_TIMEOUT, require_leader},
-    inbound::Inbound,
+    inbound::RequestReader,
     json,
     layer::Layer,
     login, maintenance,
@@ -67,14 +67,14 @@ impl Connection {
 
     /// Handles an HTTP request and returns its response.
     pub async fn respond(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
-        let (head, body) = request.into_parts();
-        let outcome = if head.method == http::Method::POST {
-            self.call(&head, body).await
+        let (parts, body) = request.into_parts();
+        let outcome = if parts.method == http::Method::POST {
+            self.call(&parts, body).await
         } else {
-            let page = Box::pin(probes::handle_probe(&self.layer, &head.uri)).await;
+            let page = Box::pin(probes::handle_probe(&self.layer, &parts.uri)).await;
             page.map(|(status, page)| with_status(status, page.to_string().into()))
         };
-        outcome.unwrap_or_else(|status| Connection::error_response(&head.headers, &status))
+        outcome.unwrap_or_else(|status| Connection::error_response(&parts.headers, &status))
     }
 
     /// Returns whether `path` is a method of the JSON gateway that blocks until it wins a lock or an election.
@@ -93,38 +93,38 @@ impl Connection {
         response
     }
 
-    async fn call(&self, head: &Parts, body: Body) -> Result<Response<Body>, Status> {
+    async fn call(&self, parts: &Parts, body: Body) -> Result<Response<Body>, Status> {
         let host = &*self.layer.shared.host;
-        let headers = &head.headers;
+        let headers = &parts.headers;
         // Reject browser requests. Otherwise any web page could make a visitor's browser write to a node on the
         // visitor's machine.
         if headers.contains_key(header::ORIGIN) {
             return Err(Status::new(Code::PERMISSION_DENIED, "matrixkv: this port takes no requests from web pages"));
         }
         let is_grpc = is_grpc(headers);
-        let route = Route::find(head.uri.path(), is_grpc)?;
+        let route = Route::find(parts.uri.path(), is_grpc)?;
         let leader = headers.get("hasleader").or_else(|| headers.get("grpc-metadata-hasleader"));
-        let needs_leader = leader.is_some_and(|wish| wish == "true");
+        let needs_leader = leader.is_some_and(|value| value == "true");
         if needs_leader && host.is_isolated() {
             return Err(Status::NO_LEADER);
         }
         let timeout = grpc::parse_timeout(headers)?;
         let deadline = timeout.map(|timeout| host.now() + timeout);
         let options = CallOptions { needs_leader, deadline, json_fields: (!is_grpc).then(route.response) };
-        let requests = Inbound::new(self.layer.shared.clone(), body, (!is_grpc).then(route.request));
-        let answer = pin!(self.dispatch(headers, route, requests, options));
-        let Some(timeout) = timeout else { return answer.await };
+        let requests = RequestReader::new(self.layer.shared.clone(), body, (!is_grpc).then(route.request));
+        let response = pin!(self.dispatch(headers, route, requests, options));
+        let Some(timeout) = timeout else { return response.await };
         // Never fail a write with `DEADLINE_EXCEEDED`: etcd's Go client retries on that code if its own timer has not
         // expired yet, so the write could be applied twice.
-        let late = if route.method.may_write() { Status::TIMED_OUT } else { Status::DEADLINE_EXCEEDED };
-        host.with_timeout(timeout, answer).await.unwrap_or(Err(late))
+        let timeout_status = if route.method.may_write() { Status::TIMED_OUT } else { Status::DEADLINE_EXCEEDED };
+        host.with_timeout(timeout, response).await.unwrap_or(Err(timeout_status))
     }
 
     async fn dispatch(
         &self,
         headers: &HeaderMap,
         route: &Route,
-        mut requests: Inbound,
+        mut requests: RequestReader,
         options: CallOptions,
     ) -> Result<Response<Body>, Status> {
         let layer = &*self.layer;
@@ -139,7 +139,7 @@ impl Connection {
                 false => session.await?,
             };
             if options.needs_leader {
-                require_leader(session.mirror())?;
+                require_leader(session.cache())?;
             }
             // hyper sends `100 Continue` on the first read of the body, but only if the response has not started. So
             // read now.
@@ -189,7 +189,7 @@ impl Connection {
         &self,
         headers: &HeaderMap,
         route: &Route,
-        mut requests: Inbound,
+        mut requests: RequestReader,
         options: CallOptions,
     ) -> Result<UnaryResponse, Status> {
         let layer = &*self.layer;
@@ -230,7 +230,7 @@ impl Connection {
             session.memory_timeout = deadline.since(host.now());
         }
         if options.needs_leader {
-            require_leader(session.mirror())?;
+            require_leader(session.cache())?;
         }
         match route.method {
             Method::Lock | Method::Campaign => {
@@ -248,7 +248,7 @@ impl Connection {
             return session.call(route, request).await.map(UnaryResponse::Framed);
         }
         let mut deadline = None;
-        let mut room = None;
+        let mut share_permit = None;
         loop {
             let RangeResult { response, pool, streamed } = session.range(route, request.clone()).await?;
             if let Some(list) = streamed {
@@ -262,16 +262,16 @@ impl Connection {
             }
             // If there is no memory, drop the response and repeat the read later. Holding it while waiting would use
             // unaccounted memory.
-            match room.take().or_else(|| self.backlog.try_reserve(bytes)) {
-                Some(room) => match self.charge_response(attach_permit(response, Box::new(room)), pool) {
+            match share_permit.take().or_else(|| self.backlog.try_reserve(bytes)) {
+                Some(share_permit) => match self.charge_response(attach_permit(response, Box::new(share_permit)), pool) {
                     Some(response) => return Ok(UnaryResponse::Ready(response)),
                     None => host.sleep(MEMORY_RETRY_DELAY).await,
                 },
                 None => drop(response),
             }
-            let left = deadline.get_or_insert(host.now() + session.memory_timeout).since(host.now());
-            room = host.with_timeout(left, self.backlog.reserve(bytes)).await.filter(|_| !left.is_zero());
-            if room.is_none() {
+            let remaining = deadline.get_or_insert(host.now() + session.memory_timeout).since(host.now());
+            share_permit = host.with_timeout(remaining, self.backlog.reserve(bytes)).await.filter(|_| !remaining.is_zero());
+            if share_permit.is_none() {
                 return Err(Status::TOO_MANY_REQUESTS);
             }
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{keyspace::Keyspace, peer::Caller};
 use crate::{
     format::{Status, proto::ResponseHeader, rows::Head},
-    mvcc::KeyspaceMirror,
+    mvcc::KeyspaceCache,
 };
 
 pub(crate) struct Session {
@@ -18,19 +18,19 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub fn mirror(&self) -> &KeyspaceMirror {
-        self.keyspace.mirror()
+    pub fn cache(&self) -> &KeyspaceCache {
+        self.keyspace.cache()
     }
 
     pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
-        self.mirror().shared.header(revision)
+        self.cache().shared.header(revision)
     }
 
     /// Fails if the session's user has been removed or changed, or has been given another keyspace. Streams must then
     /// end.
     pub fn require_valid_login(&self) -> Result<(), Status> {
-        if self.mirror().is_replaced() {
-            return Err(KeyspaceMirror::replaced_error().into());
+        if self.cache().is_replaced() {
+            return Err(KeyspaceCache::replaced_error().into());
         }
         if self.caller.is_still_valid() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
     }
@@ -42,10 +42,10 @@ impl Session {
 
     /// Reads the keyspace's head row linearizably, and records that read in the metrics as a request of the given
     /// `kind`.
-    pub async fn measured_sync(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
+    pub async fn sync_head_with_metrics(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
         let mut head = None;
         let sync = async {
-            head = Some(self.mirror().sync().await?);
+            head = Some(self.cache().sync_head().await?);
             Ok(Bytes::new())
         };
         self.caller.measure(kind, key.clone(), key.len(), Box::pin(sync)).await?;

@@ -13,10 +13,10 @@ use tokio::sync::mpsc;
 use super::{
     backlog::Backlog,
     guard::{CallOptions, guard_stream},
-    inbound::Inbound,
+    inbound::RequestReader,
     json,
     list::StreamedRange,
-    outbound::Outbound,
+    outbound::ResponseSender,
     padding::MessagePadder,
     session::Session,
     watch,
@@ -33,8 +33,8 @@ use crate::{
 
 /// The kind of streaming call that a task serves, with its input.
 pub(crate) enum StreamKind {
-    Watch(Inbound),
-    KeepAlive(Inbound),
+    Watch(RequestReader),
+    KeepAlive(RequestReader),
     Observe(LockRequest),
     /// A large range read, with its framed response that still lacks the key-value pairs.
     List(Bytes, Box<StreamedRange>),
@@ -47,32 +47,32 @@ pub(crate) fn spawn_stream(
     options: CallOptions,
     backlog: Arc<Backlog>,
 ) -> Result<Body, Status> {
-    let shared = session.mirror().shared.clone();
+    let shared = session.cache().shared.clone();
     let session = Arc::new(session);
-    let place = shared.stream_permit()?;
+    let permit = shared.stream_permit()?;
     let (sender, mut receiver) = mpsc::channel(1);
-    let out = Outbound { sender, session: session.clone(), backlog };
+    let out = ResponseSender { sender, session: session.clone(), backlog };
     let is_one_document = options.json_fields.is_some() && matches!(work, StreamKind::List(..));
-    let mut filler = match &work {
-        StreamKind::List(opening, list) if !is_one_document => Some(MessagePadder::new(opening.len() + list.bytes())),
+    let mut padder = match &work {
+        StreamKind::List(response_prefix, list) if !is_one_document => Some(MessagePadder::new(response_prefix.len() + list.bytes())),
         _ => None,
     };
     let run = async move {
-        let _place = place;
+        let _permit = permit;
         let work = async {
             match work {
                 StreamKind::Watch(requests) => watch::serve(&session, requests, &out).await,
                 StreamKind::KeepAlive(requests) => session.keep_alive(requests, &out).await,
                 StreamKind::Observe(request) => session.observe(request, &out).await,
-                StreamKind::List(opening, list) => {
-                    list.send(session.mirror(), opening, options.json_fields.is_some(), &out).await
+                StreamKind::List(response_prefix, list) => {
+                    list.send(session.cache(), response_prefix, options.json_fields.is_some(), &out).await
                 }
             }
         };
         let outcome = tokio::select! {
             biased;
             () = out.sender.closed() => return,
-            () = session.mirror().host().stopped() => Err(Status::STOPPED),
+            () = session.cache().host().stopped() => Err(Status::STOPPED),
             outcome = guard_stream(&session, options) => outcome,
             outcome = work => outcome,
         };
@@ -87,8 +87,8 @@ pub(crate) fn spawn_stream(
         if has_ended {
             return None.into();
         }
-        let item = match &mut filler {
-            Some(filler) => filler.poll(|| receiver.poll_recv(context)),
+        let item = match &mut padder {
+            Some(padder) => padder.poll(|| receiver.poll_recv(context)),
             None => receiver.poll_recv(context),
         };
         item.map(|item| {
@@ -96,7 +96,7 @@ pub(crate) fn spawn_stream(
             // For a single JSON document, the HTTP status has already been sent, so aborting the body is the only way
             // to report an error.
             if is_one_document {
-                item.map(|piece| piece.map(Frame::data))
+                item.map(|chunk| chunk.map(Frame::data))
             } else {
                 frame_of(item, options.json_fields).map(Ok)
             }

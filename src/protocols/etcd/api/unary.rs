@@ -7,10 +7,10 @@ use futures_util::{StreamExt, future::join_all, stream};
 use prost::Message;
 
 use super::{
-    inbound::Inbound,
+    inbound::RequestReader,
     list::{self, StreamedRange},
     methods::{Method, Route},
-    outbound::Outbound,
+    outbound::ResponseSender,
     session::Session,
     validate,
 };
@@ -51,17 +51,17 @@ impl Session {
         txn: &TxnRequest,
         read: impl Fn() -> F,
     ) -> Result<T, Error> {
-        let host = self.mirror().host();
+        let host = self.cache().host();
         let mut deadline = None;
-        let mut overtaken = 0;
-        while overtaken < READ_ATTEMPTS {
+        let mut attempts = 0;
+        while attempts < READ_ATTEMPTS {
             match read().await {
-                Err(why) if why.is(Cause::Compacted) && !txn.has_explicit_revision() => overtaken += 1,
-                Err(why)
-                    if why.is(Cause::NoMemory)
+                Err(error) if error.is(Cause::Compacted) && !txn.has_explicit_revision() => attempts += 1,
+                Err(error)
+                    if error.is(Cause::NoMemory)
                         && host.now() < *deadline.get_or_insert(host.now() + self.memory_timeout) =>
                 {
-                    self.mirror().shared.record_shortage();
+                    self.cache().shared.record_shortage();
                     host.sleep(MEMORY_RETRY_DELAY).await;
                 }
                 outcome => return outcome,
@@ -73,7 +73,7 @@ impl Session {
     /// Returns a [`Draft`] without changes on which to run the read-only transaction `txn`, with the rows that `txn`
     /// needs prefetched.
     async fn draft_for(&self, txn: &TxnRequest) -> Result<Draft<'_>, Error> {
-        let view = View::new(self.mirror(), self.memory_timeout);
+        let view = View::new(self.cache(), self.memory_timeout);
         prefetch(&view, txn).await?;
         Ok(Draft::new(view))
     }
@@ -87,14 +87,14 @@ impl Session {
         let key = txn.first_key();
         let mut streamed = None;
         if !is_list {
-            let answer = Box::pin(self.handle_kv(Method::Range, txn, bytes));
+            let handling = Box::pin(self.handle_kv(Method::Range, txn, bytes));
             return Ok(RangeResult {
-                response: self.caller.measure(route.kind, key, bytes, answer).await?,
+                response: self.caller.measure(route.kind, key, bytes, handling).await?,
                 pool,
                 streamed: None,
             });
         }
-        let answer = Box::pin(async {
+        let handling = Box::pin(async {
             self.check(&txn)?;
             let range = txn.success[0].request_range.as_ref().expect("it was just made");
             let response;
@@ -103,7 +103,7 @@ impl Session {
                 .await?;
             Ok(frame(&response))
         });
-        Ok(RangeResult { response: self.caller.measure(route.kind, key, bytes, answer).await?, pool, streamed })
+        Ok(RangeResult { response: self.caller.measure(route.kind, key, bytes, handling).await?, pool, streamed })
     }
 
     /// Handles a unary call on the keyspace other than `Range`, and returns the framed response.
@@ -135,7 +135,7 @@ impl Session {
     }
 
     fn check(&self, txn: &TxnRequest) -> Result<(), Status> {
-        validate::check(txn, self.mirror().limits().key_bytes.saturating_sub(self.mirror().rows.key_overhead()))?;
+        validate::check(txn, self.cache().limits().key_bytes.saturating_sub(self.cache().rows.key_overhead()))?;
         self.require_keys(txn)
     }
 
@@ -147,7 +147,7 @@ impl Session {
             let read = || async { txn::run(&mut self.draft_for(&txn).await?, &txn, &|_| false).await };
             return Ok(self.read_with_retries(&txn, read).await?);
         }
-        if bytes > self.mirror().limits().request_bytes {
+        if bytes > self.cache().limits().request_bytes {
             return Err(Status::TOO_LARGE);
         }
         if self.caller.restricted_user().is_some() {
@@ -222,7 +222,7 @@ impl Session {
     }
 
     /// Serves a stream of keep-alives, and responds to them in order.
-    pub async fn keep_alive(&self, requests: Inbound, out: &Outbound) -> Result<(), Status> {
+    pub async fn keep_alive(&self, requests: RequestReader, out: &ResponseSender) -> Result<(), Status> {
         let requests = stream::unfold(requests, async |mut requests| {
             requests.next::<LeaseId>().await.transpose().map(|request| (request, requests))
         });

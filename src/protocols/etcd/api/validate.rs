@@ -23,8 +23,8 @@ pub(crate) fn check_size(message: &[u8]) -> Result<(), Status> {
 }
 
 fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), Status> {
-    const COMPARE: u32 = 1;
-    const NESTED: u32 = 4;
+    const COMPARE_FIELD: u32 = 1;
+    const NESTED_TXN_FIELD: u32 = 4;
     // Reject malformed bytes here instead of leaving them to the decoder, which would skip a protobuf group and decode
     // the uncounted rest.
     let malformed = || Status::invalid("the transaction is malformed");
@@ -38,8 +38,8 @@ fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), St
             return Err(Status::TOO_MANY_OPS);
         }
         let WireValue::Bytes(mut op) = value else { continue };
-        while number != COMPARE && number <= 3 && !op.is_empty() {
-            if let (NESTED, WireValue::Bytes(nested)) = next_field(&mut op).ok_or_else(malformed)? {
+        while number != COMPARE_FIELD && number <= 3 && !op.is_empty() {
+            if let (NESTED_TXN_FIELD, WireValue::Bytes(nested)) = next_field(&mut op).ok_or_else(malformed)? {
                 count_items(nested, depth + 1, items)?;
             }
         }

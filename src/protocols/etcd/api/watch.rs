@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::{inbound::Inbound, outbound::Outbound, session::Session};
+use super::{inbound::RequestReader, outbound::ResponseSender, session::Session};
 use crate::{
     format::{Status, proto::WatchRequest},
     watch::{NextRound, WatchStream},
@@ -22,9 +22,9 @@ const PERMISSION_DENIED_REASON: &str = "rpc error: code = PermissionDenied desc 
 
 /// Serves a watch stream until it fails. After the client has closed its side, the stream continues as long as it has
 /// watchers.
-pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbound) -> Result<(), Status> {
-    let host = session.mirror().host();
-    let mut stream = WatchStream::open(session.mirror()).await?;
+pub(crate) async fn serve(session: &Session, mut requests: RequestReader, out: &ResponseSender) -> Result<(), Status> {
+    let host = session.cache().host();
+    let mut stream = WatchStream::open(session.cache()).await?;
     let mut check = host.sleep(CHECK_INTERVAL);
     let mut has_requests = true;
 
@@ -59,7 +59,7 @@ pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbou
 async fn handle_requests(
     session: &Session,
     first: WatchRequest,
-    requests: &mut Inbound,
+    requests: &mut RequestReader,
     stream: &mut WatchStream<'_>,
 ) -> Result<bool, Status> {
     let mut arrived = vec![first];
@@ -77,10 +77,10 @@ async fn handle_requests(
                 if is_synced {
                     session.record_request("etcd_watch", &create.key).await?;
                 } else {
-                    session.measured_sync("etcd_watch", &create.key).await?;
+                    session.sync_head_with_metrics("etcd_watch", &create.key).await?;
                     is_synced = true;
                 }
-                let head = session.mirror().known().expect("there was a sync").ensure_open()?;
+                let head = session.cache().cached_head().expect("there was a sync").ensure_open()?;
                 match session.require_watchable(&create) {
                     Ok(()) => stream.create(create, &head),
                     Err(_) => stream.refuse(PERMISSION_DENIED_REASON.into(), &head),
@@ -89,7 +89,7 @@ async fn handle_requests(
             (None, Some(cancel), None) => stream.remove(cancel.watch_id),
             // Read the latest revision from the cluster rather than from the cache: Kubernetes reads a revision, and
             // then requests progress to learn whether its own cache has reached it.
-            (None, None, Some(_)) => stream.request_progress(session.mirror().sync().await?.revision),
+            (None, None, Some(_)) => stream.request_progress(session.cache().sync_head().await?.revision),
             _ => return Err(Status::invalid("a watch request must create, cancel or ask for progress")),
         }
     }

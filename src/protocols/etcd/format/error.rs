@@ -83,23 +83,23 @@ impl Error {
     pub const UNKNOWN: Error =
         Error { outcome: Outcome::Unknown, cause: Cause::Unavailable, message: Cow::Borrowed("") };
 
-    fn new(cause: Cause, why: impl Display) -> Error {
-        Error { message: format!("matrixkv: {why}").into(), ..cause.into() }
+    fn new(cause: Cause, reason: impl Display) -> Error {
+        Error { message: format!("matrixkv: {reason}").into(), ..cause.into() }
     }
 
     /// Returns a transient error: the operation had no effect, and may be retried.
-    pub fn unavailable(why: impl Display) -> Error {
-        Error::new(Cause::Unavailable, why)
+    pub fn unavailable(reason: impl Display) -> Error {
+        Error::new(Cause::Unavailable, reason)
     }
 
     /// Returns a permanent error: the operation had no effect, and a retry would fail too.
-    pub fn refused(code: Code, why: impl Display) -> Error {
-        Error::new(Cause::Refused(code), why)
+    pub fn refused(code: Code, reason: impl Display) -> Error {
+        Error::new(Cause::Refused(code), reason)
     }
 
     /// Returns the error for a request that exceeds a limit which etcd itself does not have.
-    pub(crate) fn exhausted(why: impl Display) -> Error {
-        Error::refused(Code::RESOURCE_EXHAUSTED, why)
+    pub(crate) fn exhausted(reason: impl Display) -> Error {
+        Error::refused(Code::RESOURCE_EXHAUSTED, reason)
     }
 
     pub(crate) fn corrupt(what: &str) -> Error {

@@ -105,9 +105,9 @@ pub(crate) fn parse_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Sta
         })
     };
     let Some(text) = headers.get("grpc-timeout") else { return Ok(None) };
-    let wrong = || Status::invalid("grpc-timeout: up to eight digits and one of H, M, S, m, u and n are valid");
+    let invalid = || Status::invalid("grpc-timeout: up to eight digits and one of H, M, S, m, u and n are valid");
     // Cap the timeout at one year. The header allows thousands of years, which a timer cannot represent.
-    Ok(Some(parse(text.as_bytes()).ok_or_else(wrong)?.min(Duration::from_secs(365 * 86_400))))
+    Ok(Some(parse(text.as_bytes()).ok_or_else(invalid)?.min(Duration::from_secs(365 * 86_400))))
 }
 
 /// Parses the gRPC status in `trailers`. Returns `None` if there is no status.
@@ -119,5 +119,5 @@ pub(crate) fn parse_status(trailers: &HeaderMap) -> Option<Result<(), Status>> {
 }
 
 pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Error> {
-    M::decode(message).map_err(|why| Error::refused(Code::INVALID_ARGUMENT, why))
+    M::decode(message).map_err(|error| Error::refused(Code::INVALID_ARGUMENT, error))
 }

@@ -30,7 +30,7 @@ use super::{
 
 /// The number of *lanes* per keyspace, and thus the number of shards to which the applier can write concurrently. Each
 /// lane has a *fence row* with a fencing token, on which the lane's transactions are conditional.
-const FENCE_LANES: u8 = 32;
+const FENCE_ROWS: u8 = 32;
 
 /// The amount by which a restore raises the revision, so that no client mistakes its cache for up to date.
 pub const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
@@ -320,7 +320,7 @@ impl RowKeys {
     /// Returns the keys of the rows that hold the applier's fencing token. There is one for each *lane*, that is, for
     /// each transaction that the applier may run concurrently.
     pub fn lane_fences(&self) -> impl Iterator<Item = Bytes> {
-        (0..FENCE_LANES).map(|lane| self.key(b'q', &[], &[lane]))
+        (0..FENCE_ROWS).map(|lane| self.key(b'q', &[], &[lane]))
     }
 
     /// Returns the key of the [staged part](LogRow::parts) `number` of a commit attempt. `revision` and `commits` are

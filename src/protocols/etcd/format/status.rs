@@ -95,12 +95,12 @@ impl Status {
     }
 
     /// Returns the status of a request that had no effect and may be retried.
-    pub fn unavailable(why: impl std::fmt::Display) -> Status {
-        Status::new(Code::UNAVAILABLE, format!("matrixkv: {why}"))
+    pub fn unavailable(reason: impl std::fmt::Display) -> Status {
+        Status::new(Code::UNAVAILABLE, format!("matrixkv: {reason}"))
     }
 
     /// Returns the status of an invalid request for which etcd has no predefined message.
-    pub fn invalid(why: impl std::fmt::Display) -> Status {
-        Status::new(Code::INVALID_ARGUMENT, format!("matrixkv: {why}"))
+    pub fn invalid(reason: impl std::fmt::Display) -> Status {
+        Status::new(Code::INVALID_ARGUMENT, format!("matrixkv: {reason}"))
     }
 }

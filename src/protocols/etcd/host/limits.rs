@@ -42,7 +42,7 @@ pub(crate) struct Limits {
     /// The memory for the key caches of all keyspaces together.
     pub cache_bytes: usize,
     /// The amount of history that deletions may add to a full disk between two compactions, for all keyspaces together.
-    pub reserve_bytes: usize,
+    pub disk_reserve_bytes: usize,
     /// The maximum size of a read response, and of the events that one revision delivers to one watcher.
     pub response_bytes: usize,
     /// The maximum size of a write response, which may have to be forwarded between nodes.
@@ -71,7 +71,7 @@ impl Limits {
             cache_bytes: TAIL_BYTES.get().min(memory / 32),
             // Let deletions use a sixteenth of `limits.disk-reserve`. Even with their copies in the raft log and the
             // WAL, that stays well below half of the disk reserve, beyond which a compaction would be rejected too.
-            reserve_bytes: usize::try_from(limits.disk_reserve / 16).unwrap_or(usize::MAX),
+            disk_reserve_bytes: usize::try_from(limits.disk_reserve / 16).unwrap_or(usize::MAX),
             response_bytes: limits.bodies_bytes_max(),
             write_response_bytes: limits.bodies_bytes_max().min(limits.queue_bytes_max() as usize / 2),
             leases_max: memory / MEMORY_PER_LEASE,

@@ -63,12 +63,12 @@ pub trait Storage: Send + Sync + 'static {
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>>;
     /// Reads rows in key order. Each row is read linearizably, but the scan as a whole is not atomic.
     fn scan(&self, scan: Scan) -> Pending<'_, RowPage>;
-    /// Reads one row from the local replica if that satisfies `recency`, which saves a round trip. Otherwise behaves
+    /// Reads one row from the local replica if that satisfies `freshness`, which saves a round trip. Otherwise behaves
     /// like [`Self::get`].
-    fn get_stale(&self, key: Bytes, recency: Freshness) -> Pending<'_, StaleRead<Option<Bytes>>>;
-    /// Scans the local replica if that satisfies `recency`, which saves a round trip. Otherwise behaves like
+    fn get_stale(&self, key: Bytes, freshness: Freshness) -> Pending<'_, StaleRead<Option<Bytes>>>;
+    /// Scans the local replica if that satisfies `freshness`, which saves a round trip. Otherwise behaves like
     /// [`Self::scan`].
-    fn scan_stale(&self, scan: Scan, recency: Freshness) -> Pending<'_, StaleRead<RowPage>>;
+    fn scan_stale(&self, scan: Scan, freshness: Freshness) -> Pending<'_, StaleRead<RowPage>>;
     /// Returns the total size of the rows in `range`, in bytes, without reading their values.
     fn size(&self, range: KeyRange) -> Pending<'_, u64>;
     /// Returns the number of rows in `range`.

@@ -25,31 +25,31 @@ pub(super) struct AppliedHistory(VecDeque<(Instant, i64)>);
 #[derive(Clone, Copy)]
 pub(super) struct AppliedSpan {
     /// How recently the local replica must have served a linearizable read.
-    pub recency: Freshness,
+    pub freshness: Freshness,
     /// The oldest usable applied revision, which the node saw at [`Freshness::required`].
     pub oldest: i64,
 }
 
 impl AppliedHistory {
-    /// Records `mark`, the applied revision of the newest head, and drops entries that are too old. The node has cached
+    /// Records `applied`, the applied revision of the newest head, and drops entries that are too old. The node has cached
     /// the log after `log_start`.
-    pub fn add(&mut self, mark: i64, log_start: i64, now: Instant) {
-        if self.0.back().is_none_or(|(_, newest)| *newest < mark) {
-            self.0.push_back((now, mark));
+    pub fn add(&mut self, applied: i64, log_start: i64, now: Instant) {
+        if self.0.back().is_none_or(|(_, newest)| *newest < applied) {
+            self.0.push_back((now, applied));
         }
-        let oldest = log_start.max(mark - REVISIONS_MAX).min(mark);
+        let oldest = log_start.max(applied - REVISIONS_MAX).min(applied);
         while self.0.pop_front_if(|(_, first)| *first < oldest).is_some() {}
     }
 
     /// Returns the range of applied revisions that a new read may use, or `None` before the first head has been read.
     pub fn span(&self) -> Option<AppliedSpan> {
         let (required, oldest) = *self.0.front()?;
-        Some(AppliedSpan { recency: Freshness { required, preferred: self.0.back()?.0 }, oldest })
+        Some(AppliedSpan { freshness: Freshness { required, preferred: self.0.back()?.0 }, oldest })
     }
 
     /// Returns the newest applied revision that the node saw before `time`, unless it has been dropped.
     pub fn latest_before(&self, time: Instant) -> Option<i64> {
-        let count = self.0.partition_point(|(known, _)| *known < time);
+        let count = self.0.partition_point(|(seen_at, _)| *seen_at < time);
         Some(self.0[count.checked_sub(1)?].1)
     }
 }

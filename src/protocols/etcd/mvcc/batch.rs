@@ -31,28 +31,28 @@ impl LogBatch {
         let row = LogRow::decode(value).ok().filter(|row| row.events.iter().all(|event| event.kv.is_some()));
         let row = row.ok_or_else(|| Error::corrupt("a row of the log is malformed"))?;
         let mut by_key = Vec::from_iter(0..row.events.len() as u32);
-        by_key.sort_by_key(|place| &row.events[*place as usize].key_value().key);
+        by_key.sort_by_key(|index| &row.events[*index as usize].key_value().key);
         let bytes = encoded + size_of::<LogBatch>() + row.events.capacity() * size_of::<Event>();
         Ok(Arc::new(LogBatch { row, by_key, bytes }))
     }
 
-    fn event(&self, place: u32) -> &Event {
-        &self.row.events[place as usize]
+    fn event(&self, index: u32) -> &Event {
+        &self.row.events[index as usize]
     }
 
     pub(super) fn indexes_in(&self, range: &KeyRange) -> &[u32] {
-        let first = self.by_key.partition_point(|place| self.event(*place).key_value().key < range.start);
+        let first = self.by_key.partition_point(|index| self.event(*index).key_value().key < range.start);
         let rest = &self.by_key[first..];
-        let is_inside = |place: &u32| range.end.is_empty() || self.event(*place).key_value().key < range.end;
+        let is_inside = |index: &u32| range.end.is_empty() || self.event(*index).key_value().key < range.end;
         if rest.first().is_some_and(is_inside) { &rest[..rest.partition_point(is_inside)] } else { &[] }
     }
 
     /// Returns this row's events in `range` in log order, excluding those stored in separate [part
     /// rows](LogRow::parts).
     pub fn events_in(&self, range: &KeyRange) -> impl Iterator<Item = &Event> + use<'_> {
-        let mut places = self.indexes_in(range).to_vec();
-        places.sort_unstable();
-        places.into_iter().map(|place| self.event(place))
+        let mut indexes = self.indexes_in(range).to_vec();
+        indexes.sort_unstable();
+        indexes.into_iter().map(|index| self.event(index))
     }
 
     /// Returns the contents that the key of `event` had before the event's revision. They differ from the event's

@@ -25,7 +25,7 @@ pub(super) struct CachedState {
     head: Option<Head>,
     pub tail: LogTail,
     /// The recent applied revisions, which determine how stale a read from the local replica may be.
-    pub marks: AppliedHistory,
+    pub applied_history: AppliedHistory,
     pub history: HistoryCache,
     pub overlays: OverlayCache,
     /// The time at which the head was last read or committed.
@@ -71,12 +71,12 @@ impl CachedState {
 
     /// Returns how long this node has been trying to read the head without success.
     pub fn unreachable_for(&self, now: Instant) -> Duration {
-        self.pending_read_since.map_or(Duration::ZERO, |asked| now.since(asked))
+        self.pending_read_since.map_or(Duration::ZERO, |started_at| now.since(started_at))
     }
 
     /// Returns whether the cached rows belong to the same generation as `head`.
     pub fn has_generation_of(&self, head: &Head) -> bool {
-        self.head().is_some_and(|known| known.generation == head.generation)
+        self.head().is_some_and(|cached| cached.generation == head.generation)
     }
 
     /// Determines how `head` relates to the cached head. `before` is the head that was cached when the read of `head`
@@ -91,25 +91,25 @@ impl CachedState {
         // Also check that the revision and the commit count agree with the cached head. A recovery from quorum loss can
         // lose commits, and a node that has been idle since may not see the count drop. Its subscriptions would then
         // stay ahead of its head, and its watch streams could never go to sleep.
-        if follows && !self.head().is_some_and(|known| known.contradicts(head)) { Lineage::Same } else { Lineage::New }
+        if follows && !self.head().is_some_and(|cached| cached.contradicts(head)) { Lineage::Same } else { Lineage::New }
     }
 
     /// Discards all cached state and starts over at `head`, which begins a new commit history.
     pub fn reset(&mut self, head: &Head, now: Instant) {
         self.head = Some(head.clone());
         self.tail = LogTail::starting_after(head.applied);
-        self.marks = AppliedHistory::default();
-        self.marks.add(head.applied, self.tail.start(), now);
+        self.applied_history = AppliedHistory::default();
+        self.applied_history.add(head.applied, self.tail.start(), now);
         self.clear_history();
         self.confirm(now);
     }
 
     /// Updates the cache with a head from the same commit history, and with the log rows that were read with it.
     pub fn advance(&mut self, head: &Head, batches: Vec<Arc<LogBatch>>, size: TailLimits, now: Instant) {
-        let known = self.head.as_mut().expect("the first head has a new lineage");
-        if known.commits < head.commits {
-            invariant!(known.revision <= head.revision, "the head goes back from revision {}", known.revision);
-            *known = head.clone();
+        let cached = self.head.as_mut().expect("the first head has a new lineage");
+        if cached.commits < head.commits {
+            invariant!(cached.revision <= head.revision, "the head goes back from revision {}", cached.revision);
+            *cached = head.clone();
         }
         batches.into_iter().for_each(|batch| self.tail.push(batch, size));
         // Skip ahead if the tail has fallen behind: reads of the latest revision need no log before the applied
@@ -117,7 +117,7 @@ impl CachedState {
         if self.tail.end < head.applied {
             self.tail = LogTail::starting_after(head.applied);
         }
-        self.marks.add(known.applied, self.tail.start(), now);
+        self.applied_history.add(cached.applied, self.tail.start(), now);
         self.confirm(now);
     }
 

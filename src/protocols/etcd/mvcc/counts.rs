@@ -30,9 +30,9 @@ impl CountCache {
 
     /// Returns the cached count of the smallest range that has the same end as `range` and the same or an earlier
     /// start.
-    pub fn nearest(&self, at: (u64, i64), range: &KeyRange) -> Option<RangeCount> {
+    pub fn nearest(&self, version: (u64, i64), range: &KeyRange) -> Option<RangeCount> {
         let fits = |count: &&RangeCount| {
-            count.version == at && count.range.end == range.end && count.range.start <= range.start
+            count.version == version && count.range.end == range.end && count.range.start <= range.start
         };
         self.lock().iter().filter(fits).max_by_key(|count| &count.range.start).cloned()
     }

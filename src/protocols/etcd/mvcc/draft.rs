@@ -87,7 +87,7 @@ impl<'a> Draft<'a> {
     /// Returns whether further requests must wait for the next commit. The threshold leaves enough room that the events
     /// of one more ordinary request still fit into the commit's log row.
     pub fn is_full(&self) -> bool {
-        self.has_parts() || self.event_bytes > self.view.mirror.limits().part_bytes / 2
+        self.has_parts() || self.event_bytes > self.view.cache.limits().part_bytes / 2
     }
 
     /// Converts the draft into a log row, or returns `None` if it has no revisions.
@@ -116,7 +116,7 @@ impl<'a> Draft<'a> {
         let mut reads = FuturesOrdered::from_iter(keys.iter().take(self.concurrent_reads).map(|key| self.get(key)));
         let mut found = Vec::new();
         let mut bytes = 0;
-        while bytes <= self.view.mirror.limits().part_bytes
+        while bytes <= self.view.cache.limits().part_bytes
             && let Some(kv) = reads.try_next().await?
         {
             bytes += kv.as_ref().map_or(0, |kv| kv.value.len());
@@ -133,7 +133,7 @@ impl<'a> Draft<'a> {
     pub async fn prefetch(&mut self, keys: BTreeSet<Bytes>) -> Result<(), Error> {
         let mut keys = &Vec::from_iter(keys)[..];
         let mut bytes = 0;
-        while !keys.is_empty() && bytes <= self.view.mirror.limits().part_bytes {
+        while !keys.is_empty() && bytes <= self.view.cache.limits().part_bytes {
             let found = self.get_batch(keys).await?;
             bytes += found.iter().flatten().map(|kv| kv.value.len()).sum::<usize>();
             let (read, rest) = keys.split_at(found.len());
@@ -145,11 +145,11 @@ impl<'a> Draft<'a> {
 
     /// Returns the first page of `range` at the committed `revision`. If that is `None`, the page includes the draft's
     /// changes.
-    pub async fn page(&self, range: &KeyRange, want: PageSpec, revision: Option<i64>) -> Result<Page, Error> {
-        if revision.is_none() && matches!(want, PageSpec::Key) {
+    pub async fn page(&self, range: &KeyRange, spec: PageSpec, revision: Option<i64>) -> Result<Page, Error> {
+        if revision.is_none() && matches!(spec, PageSpec::Key) {
             return Ok(Page { kvs: Vec::from_iter(self.get(&range.start).await?), next: None });
         }
-        let mut page = self.view.page(range, want, revision).await?;
+        let mut page = self.view.page(range, spec, revision).await?;
         if revision.is_none() {
             page.kvs.retain(|kv| !self.is_deleted(&kv.key));
             let end = page.next.as_deref().unwrap_or(&range.end);
@@ -177,12 +177,12 @@ impl<'a> Draft<'a> {
     pub async fn delete(
         &mut self,
         range: &KeyRange,
-        want: PageSpec,
+        spec: PageSpec,
         mut visit: impl FnMut(&KeyValue) -> Result<(), Error> + Send,
     ) -> Result<(), Error> {
         let mut rest = Some(range.clone());
         while let Some(part) = rest {
-            let Page { kvs, next } = self.page(&part, want, None).await?;
+            let Page { kvs, next } = self.page(&part, spec, None).await?;
             for kv in kvs {
                 visit(&kv)?;
                 if let Some(known) = self.overrides.get_mut(&kv.key) {
@@ -215,7 +215,7 @@ impl<'a> Draft<'a> {
     async fn push(&mut self, event: Event) -> Result<(), Error> {
         assert!(self.view.is_for_sequencer(), "only a sequencer writes");
         let bytes = prost::encoding::message::encoded_len(3, &event);
-        if !self.events.is_empty() && self.event_bytes + bytes > self.view.mirror.limits().part_bytes {
+        if !self.events.is_empty() && self.event_bytes + bytes > self.view.cache.limits().part_bytes {
             Box::pin(self.stage_part()).await?;
         }
         self.event_bytes += bytes;
@@ -227,19 +227,19 @@ impl<'a> Draft<'a> {
     /// to it.
     async fn stage_part(&mut self) -> Result<(), Error> {
         probe!(Etcd, "a large etcd revision is staged in parts");
-        let mirror = self.view.mirror;
+        let cache = self.view.cache;
         let head = self.view.head().await?;
-        let key = mirror.rows.part(head.revision, head.commits, self.parts.len());
+        let key = cache.rows.part(head.revision, head.commits, self.parts.len());
         self.parts.push(PartBounds::from_events(&self.events));
         self.event_bytes = 0;
         let part = LogRow { events: mem::take(&mut self.events), ..LogRow::default() };
-        mirror.write_fenced(head.sequencer, vec![(key, Edit::Put(part.encode_to_vec().into()))]).await?;
+        cache.write_fenced(head.sequencer, vec![(key, Edit::Put(part.encode_to_vec().into()))]).await?;
         self.view.record_progress();
         Ok(())
     }
 
     /// Returns the existing keys that the draft has put or prefetched.
-    pub(super) fn known_keys(&self) -> impl Iterator<Item = &KeyValue> {
+    pub(super) fn overridden_keys(&self) -> impl Iterator<Item = &KeyValue> {
         self.overrides.values().flatten()
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use matrixkv_base::types::KeyRange;
 
-use super::{draft::Draft, mirror::KeyspaceMirror};
+use super::{draft::Draft, keyspace_cache::KeyspaceCache};
 use crate::{
     format::{Error, proto::KeyValue},
     host::{PAGE_ROWS, Scan},
@@ -36,7 +36,7 @@ impl LeasedKeys {
 
     /// Starts listing the keys of each of `leases`, with a single pass over the log.
     async fn for_leases(draft: &Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
-        let mirror = draft.view.mirror;
+        let cache = draft.view.cache;
         let head = draft.view.head().await?;
         let mut recent: BTreeMap<i64, BTreeSet<Bytes>> = leases.iter().map(|lease| (*lease, BTreeSet::new())).collect();
         let mut attach = |kv: &KeyValue| {
@@ -44,14 +44,14 @@ impl LeasedKeys {
                 keys.insert(Bytes::copy_from_slice(&kv.key));
             }
         };
-        draft.known_keys().for_each(&mut attach);
-        mirror
+        draft.overridden_keys().for_each(&mut attach);
+        cache
             .visit_log(&KeyRange::all(), head.applied, head, |event| {
                 event.new_contents().into_iter().for_each(&mut attach)
             })
             .await?;
         let begin = |lease: &i64| {
-            let prefix = mirror.rows.attachment(*lease, &[]);
+            let prefix = cache.rows.attachment(*lease, &[]);
             let candidates = recent.remove(lease).unwrap_or_default();
             LeasedKeys { lease: *lease, candidates, next_row: Some(prefix.clone()), prefix }
         };
@@ -61,9 +61,9 @@ impl LeasedKeys {
     /// Starts listing the keys of each of `leases`, and prefetches their first keys concurrently. A key has only one
     /// lease, so revoking one of the leases does not change the lists of the others.
     pub async fn prefetch(draft: &mut Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
-        let mirror = draft.view.mirror;
+        let cache = draft.view.cache;
         let mut lists = LeasedKeys::for_leases(draft, leases).await?;
-        try_join_all(lists.iter_mut().map(|list| list.read_attachments(mirror, PREFETCH_KEYS))).await?;
+        try_join_all(lists.iter_mut().map(|list| list.read_attachments(cache, PREFETCH_KEYS))).await?;
         let first_keys = lists.iter().flat_map(|list| list.candidates.iter().take(PREFETCH_KEYS).cloned());
         draft.prefetch(first_keys.collect()).await?;
         Ok(lists)
@@ -88,10 +88,10 @@ impl LeasedKeys {
     }
 
     /// Reads the next page of attachment rows, and adds their keys to the candidates.
-    async fn read_attachments(&mut self, mirror: &KeyspaceMirror, rows_max: usize) -> Result<(), Error> {
+    async fn read_attachments(&mut self, cache: &KeyspaceCache, rows_max: usize) -> Result<(), Error> {
         let Some(start) = self.next_row.take() else { return Ok(()) };
         let range = KeyRange { start: start.into(), end: KeyRange::of_prefix(&self.prefix).end };
-        let (rows, next) = mirror.storage().scan(Scan::keys(range, rows_max, mirror.limits().part_bytes)).await?;
+        let (rows, next) = cache.storage().scan(Scan::keys(range, rows_max, cache.limits().part_bytes)).await?;
         self.candidates.extend(rows.into_iter().map(|(row, _)| row.slice(self.prefix.len()..)));
         self.next_row = next;
         Ok(())
@@ -106,7 +106,7 @@ impl LeasedKeys {
             if self.next_row.is_none() {
                 return Ok(None);
             }
-            self.read_attachments(draft.view.mirror, PAGE_ROWS.get()).await?;
+            self.read_attachments(draft.view.cache, PAGE_ROWS.get()).await?;
             draft.view.record_progress();
             return Ok(Some(Vec::new()));
         }

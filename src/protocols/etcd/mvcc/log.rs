@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn history_returns_contiguous_rows_of_the_current_epoch() {
+    fn history_cache_returns_contiguous_rows_and_ignores_reads_from_before_a_clear() {
         let lasts = |history: &HistoryCache, revision| {
             Vec::from_iter(history.rows_after(revision, usize::MAX).iter().map(|batch| batch.row.last))
         };

@@ -1,4 +1,4 @@
-//! Reads a keyspace at a revision, and evaluates transactions against it. A [`KeyspaceMirror`] caches the head and the
+//! Reads a keyspace at a revision, and evaluates transactions against it. A [`KeyspaceCache`] caches the head and the
 //! tail of the log, a [`View`] corrects the current rows with the events in the log, and a [`Draft`] adds uncommitted
 //! changes on top.
 
@@ -8,9 +8,9 @@ mod cache;
 mod cached_state;
 mod counts;
 mod draft;
+mod keyspace_cache;
 mod leased;
 mod log;
-mod mirror;
 mod overlay;
 mod page;
 mod prefetch;
@@ -27,9 +27,9 @@ pub(crate) use self::{
     batch::LogBatch,
     draft::Draft,
     leased::LeasedKeys,
-    mirror::KeyspaceMirror,
+    keyspace_cache::KeyspaceCache,
     prefetch::prefetch,
-    shared::Shared,
+    shared::SharedResources,
     subscriptions::{Listener, Subscription},
     view::{ProgressObserver, View},
 };

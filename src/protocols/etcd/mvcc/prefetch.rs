@@ -21,7 +21,7 @@ struct ReadSet<'a> {
     /// The individual keys. The flag is set if the key is read at an explicit revision, which the key cache cannot
     /// serve.
     keys: BTreeMap<&'a [u8], bool>,
-    lists: Vec<Cow<'a, RangeRequest>>,
+    ranges: Vec<Cow<'a, RangeRequest>>,
 }
 
 impl<'a> ReadSet<'a> {
@@ -30,7 +30,7 @@ impl<'a> ReadSet<'a> {
             if range_end.is_empty() {
                 self.keys.entry(key).or_default();
             } else {
-                self.lists.push(Cow::Owned(RangeRequest {
+                self.ranges.push(Cow::Owned(RangeRequest {
                     key: key.clone(),
                     range_end: range_end.clone(),
                     ..RangeRequest::default()
@@ -42,7 +42,7 @@ impl<'a> ReadSet<'a> {
                 Op::Range(range) if range.range_end.is_empty() => {
                     *self.keys.entry(&range.key).or_default() |= range.revision > 0
                 }
-                Op::Range(range) => self.lists.push(Cow::Borrowed(range)),
+                Op::Range(range) => self.ranges.push(Cow::Borrowed(range)),
                 Op::Txn(nested) => self.add(nested),
                 Op::Put(_) | Op::Delete(_) => {}
             }
@@ -61,21 +61,21 @@ pub(crate) async fn prefetch(view: &View<'_>, txn: &TxnRequest) -> Result<(), Er
 }
 
 async fn prefetch_read_set(view: &View<'_>, txn: &TxnRequest) -> Result<(), Error> {
-    let mut wanted = ReadSet::default();
-    wanted.add(txn);
-    wanted.keys.retain(|key, is_old| *is_old || !view.mirror.has_cached(key));
-    let mut room = view.mirror.limits().part_bytes;
-    let ranges = Vec::from_iter(wanted.keys.into_keys().take(PREFETCH_KEYS_MAX).map(KeyRange::of_key));
+    let mut read_set = ReadSet::default();
+    read_set.add(txn);
+    read_set.keys.retain(|key, is_old| *is_old || !view.cache.has_cached_key(key));
+    let mut bytes_left = view.cache.limits().part_bytes;
+    let ranges = Vec::from_iter(read_set.keys.into_keys().take(PREFETCH_KEYS_MAX).map(KeyRange::of_key));
     let mut reads = FuturesUnordered::from_iter(ranges.iter().map(|range| view.prefetch(range, PageSpec::Key)));
-    while room > 0
+    while bytes_left > 0
         && let Some(read) = reads.next().await
     {
-        room = room.saturating_sub(read?.map_or(0, |(bytes, _)| bytes));
+        bytes_left = bytes_left.saturating_sub(read?.map_or(0, |(bytes, _)| bytes));
     }
     drop(reads);
-    for list in &wanted.lists {
-        if room > 0 {
-            room = room.saturating_sub(range::prefetch(view, list).await?);
+    for list in &read_set.ranges {
+        if bytes_left > 0 {
+            bytes_left = bytes_left.saturating_sub(range::prefetch(view, list).await?);
         }
     }
     Ok(())

@@ -20,9 +20,9 @@ use crate::{
     host::{Budget, PAGE_ROWS},
 };
 
-const NO_ORDER: i32 = 0;
-const DESCENDING: i32 = 2;
-const BY_KEY: i32 = 0;
+const SORT_NONE: i32 = 0;
+const SORT_DESCEND: i32 = 2;
+const SORT_BY_KEY: i32 = 0;
 /// A page without values has this many times as many rows as a page with values.
 const KEYS_ONLY_PAGE_FACTOR: usize = 10;
 
@@ -48,7 +48,7 @@ impl RangeRequest {
 
     /// Returns whether the response is sorted by ascending key, which is the order in which keys are read.
     pub(crate) fn is_ascending(&self) -> bool {
-        self.sort_target == BY_KEY && self.sort_order != DESCENDING
+        self.sort_target == SORT_BY_KEY && self.sort_order != SORT_DESCEND
     }
 
     /// Fails if the request specifies a revision that is compacted or in the future.
@@ -78,21 +78,21 @@ impl RangeRequest {
 
     /// Returns whether the response consists of the first keys that pass the filters. If a request has neither a sort
     /// order nor filters, etcd applies the limit first and sorts only those keys, whatever the sort target is.
-    fn takes_first_keys(&self) -> bool {
-        self.is_ascending() || self.sort_order == NO_ORDER && !self.has_filters()
+    fn limits_before_sorting(&self) -> bool {
+        self.is_ascending() || self.sort_order == SORT_NONE && !self.has_filters()
     }
 
     /// Returns how many keys must be read in full; the rest are only counted. One key beyond the limit is included, to
     /// detect whether there are more.
-    pub(crate) fn keys_wanted(&self) -> usize {
-        if self.takes_first_keys() { self.keys_max().saturating_add(1) } else { usize::MAX }
+    pub(crate) fn keys_to_read(&self) -> usize {
+        if self.limits_before_sorting() { self.keys_max().saturating_add(1) } else { usize::MAX }
     }
 
     /// Returns which rows to read for the next page, given that `wanted` more keys are needed.
     fn page_spec(&self, wanted: usize) -> PageSpec {
         match full_page_spec(&self.range_end) {
             PageSpec::Values(rows) if !self.has_filters() => PageSpec::Values(rows.min(wanted)),
-            want => want,
+            spec => spec,
         }
     }
 
@@ -102,13 +102,13 @@ impl RangeRequest {
 
     fn compare(&self, a: &KeyValue, b: &KeyValue) -> Ordering {
         let ascending = match self.sort_target {
-            BY_KEY => a.key.cmp(&b.key),
+            SORT_BY_KEY => a.key.cmp(&b.key),
             1 => a.version.cmp(&b.version),
             2 => a.create_revision.cmp(&b.create_revision),
             3 => a.mod_revision.cmp(&b.mod_revision),
             _ => a.value.cmp(&b.value),
         };
-        if self.sort_order == DESCENDING { ascending.reverse() } else { ascending }
+        if self.sort_order == SORT_DESCEND { ascending.reverse() } else { ascending }
     }
 }
 
@@ -137,8 +137,8 @@ impl<'a> RangeCursor<'a> {
             self.rest = None;
             return Ok(None);
         }
-        let want = request.page_spec(self.wanted);
-        let Page { mut kvs, next } = self.draft.page(range, want, revision).await?;
+        let spec = request.page_spec(self.wanted);
+        let Page { mut kvs, next } = self.draft.page(range, spec, revision).await?;
         self.rest = next.map(|start| KeyRange { start, end: range.end.clone() });
         self.count += kvs.len() as i64;
         kvs.retain(|kv| request.passes_filters(kv) && !request.count_only);
@@ -160,15 +160,15 @@ pub(super) async fn prefetch(view: &View<'_>, request: &RangeRequest) -> Result<
     let Some(mut range) = key_range(&request.key, &request.range_end) else { return Ok(0) };
     let mut bytes = 0;
     if !request.count_only {
-        let want = request.page_spec(request.keys_wanted());
-        let Some((page_bytes, next)) = view.prefetch(&range, want).await? else { return Ok(0) };
+        let spec = request.page_spec(request.keys_to_read());
+        let Some((page_bytes, next)) = view.prefetch(&range, spec).await? else { return Ok(0) };
         bytes = page_bytes;
-        let Some(next) = next.filter(|_| want == PageSpec::Values(request.keys_wanted())) else { return Ok(bytes) };
+        let Some(next) = next.filter(|_| spec == PageSpec::Values(request.keys_to_read())) else { return Ok(bytes) };
         range.start = next;
     }
-    let head = view.mirror.known().unwrap_or_else(Head::empty);
-    let at = (head.generation, if request.revision > 0 { request.revision } else { head.revision });
-    let counted = match view.mirror.counts().nearest(at, &range) {
+    let head = view.cache.cached_head().unwrap_or_else(Head::empty);
+    let version = (head.generation, if request.revision > 0 { request.revision } else { head.revision });
+    let counted = match view.cache.counts().nearest(version, &range) {
         Some(earlier) if earlier.range == range => return Ok(bytes),
         Some(earlier) => KeyRange { end: range.start, ..earlier.range },
         None => range,
@@ -184,9 +184,9 @@ pub(crate) async fn read(
 ) -> Result<RangeResponse, Error> {
     // Keep one key beyond the limit, to detect whether there are more.
     let wanted = request.keys_max().saturating_add(1);
-    let mut listing = RangeCursor::new(draft, request, request.keys_wanted());
+    let mut cursor = RangeCursor::new(draft, request, request.keys_to_read());
     let mut kvs = Vec::new();
-    while let Some(page) = listing.next().await? {
+    while let Some(page) = cursor.next().await? {
         for kv in page {
             budget.charge(bytes_of(&kv))?;
             kvs.push(kv);
@@ -204,7 +204,7 @@ pub(crate) async fn read(
         header: ResponseHeader::with_revision(draft.revision().await?),
         kvs,
         more,
-        count: listing.count,
+        count: cursor.count,
     })
 }
 
@@ -220,7 +220,7 @@ async fn count_remaining(draft: &Draft<'_>, range: KeyRange, revision: Option<i6
     if draft.view.is_for_sequencer() {
         return count(draft, range, revision).await;
     }
-    let counts = draft.view.mirror.counts();
+    let counts = draft.view.cache.counts();
     let head = draft.view.head().await?;
     let version = (head.generation, revision.unwrap_or(head.revision));
     let keys = match counts.nearest(version, &range) {

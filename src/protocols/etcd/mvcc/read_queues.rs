@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use matrixkv_base::probe::probe;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-use super::shared::{LOG_READERS_MAX, Shared};
+use super::shared::{LOG_READERS_MAX, SharedResources};
 use crate::{
     format::{Cause, Error},
     host::ScanQueue,
@@ -14,25 +14,25 @@ use crate::{
 
 /// The queues in which the readers of one keyspace wait for the node's shared resources.
 pub(super) struct ReadQueues {
-    shared: Arc<Shared>,
+    shared: Arc<SharedResources>,
     keyspace_number: u64,
     /// Limits this keyspace's concurrent log reads to one less than the node's limit, which leaves room for other
     /// keyspaces.
     log_readers: Semaphore,
     /// A single permit, held by the one range read of this keyspace that may wait in the node's queue for page memory.
-    waiting_list: Semaphore,
+    page_wait_slot: Semaphore,
 }
 
 /// Holds the memory for one page of a range read until it is dropped.
 pub(super) struct PagePermit(OwnedSemaphorePermit);
 
 impl ReadQueues {
-    pub fn new(shared: Arc<Shared>, keyspace_number: u64) -> ReadQueues {
+    pub fn new(shared: Arc<SharedResources>, keyspace_number: u64) -> ReadQueues {
         ReadQueues {
             shared,
             keyspace_number,
             log_readers: Semaphore::new(LOG_READERS_MAX - 1),
-            waiting_list: Semaphore::new(1),
+            page_wait_slot: Semaphore::new(1),
         }
     }
 
@@ -50,19 +50,19 @@ impl ReadQueues {
     /// Acquires the memory for one page without waiting. Returns `None` if there is none, or if another range read is
     /// already waiting.
     pub fn try_acquire_page(&self) -> Option<PagePermit> {
-        let _next = self.waiting_list.try_acquire().ok()?;
+        let _next = self.page_wait_slot.try_acquire().ok()?;
         self.shared.page_bytes().try_acquire_many_owned(self.shared.limits.part_bytes as u32).ok().map(PagePermit)
     }
 
     /// Waits up to `timeout` for the memory for one page. The caller must not hold another page, or range reads could
     /// deadlock.
     pub async fn acquire_page(&self, timeout: Duration) -> Result<PagePermit, Error> {
-        if let Some(turn) = self.try_acquire_page() {
-            return Ok(turn);
+        if let Some(permit) = self.try_acquire_page() {
+            return Ok(permit);
         }
         probe!(Etcd, "an etcd list waits for the memory of a page");
         let wait = async {
-            let _next = self.waiting_list.acquire().await;
+            let _next = self.page_wait_slot.acquire().await;
             self.shared.page_bytes().acquire_many_owned(self.shared.limits.part_bytes as u32).await.ok()
         };
         Ok(PagePermit(self.shared.host.with_timeout(timeout, wait).await.flatten().ok_or(Cause::NoMemory)?))

@@ -30,7 +30,7 @@ pub(super) const LOG_READERS_MAX: usize = 4;
 const PAGES_MAX: usize = 32;
 
 /// The node's interfaces, limits and resources, which all of its keyspaces share.
-pub(crate) struct Shared {
+pub(crate) struct SharedResources {
     pub host: Box<dyn Host>,
     pub storage: Box<dyn Storage>,
     pub limits: Limits,
@@ -53,9 +53,9 @@ pub(crate) struct Shared {
     repair: Arc<Semaphore>,
 }
 
-impl Shared {
-    pub fn new(host: Box<dyn Host>, storage: Box<dyn Storage>, limits: Limits) -> Shared {
-        Shared {
+impl SharedResources {
+    pub fn new(host: Box<dyn Host>, storage: Box<dyn Storage>, limits: Limits) -> SharedResources {
+        SharedResources {
             host,
             storage,
             keyspaces: 0.into(),
@@ -89,8 +89,8 @@ impl Shared {
 
     /// Acquires a permit for a long-lived call. Fails if the node has too many of them.
     pub fn stream_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
-        let place = self.streams.clone().try_acquire_owned();
-        place.map_err(|_| Error::unavailable("this node has too many streams (limits.watchers-max)"))
+        let permit = self.streams.clone().try_acquire_owned();
+        permit.map_err(|_| Error::unavailable("this node has too many streams (limits.watchers-max)"))
     }
 
     pub(super) fn repair_permit(&self) -> Option<OwnedSemaphorePermit> {
@@ -144,8 +144,8 @@ impl Shared {
     /// Returns the longest retention period among the nodes that serve etcd clients, so that compaction does not depend
     /// on where the sequencer runs. Zero disables automatic compaction, and therefore counts as the longest.
     pub fn retention(&self) -> Duration {
-        let named = self.host.nodes().into_iter().filter_map(|node| node.retention);
-        named.max_by_key(|retention| (retention.is_zero(), *retention)).unwrap_or(self.limits.retention)
+        let announced = self.host.nodes().into_iter().filter_map(|node| node.retention);
+        announced.max_by_key(|retention| (retention.is_zero(), *retention)).unwrap_or(self.limits.retention)
     }
 
     /// Returns whether an etcd client or an admin tool has reserved the layer's key range. Fails until this node has

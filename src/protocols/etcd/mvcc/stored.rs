@@ -7,7 +7,7 @@ use prost::Message;
 
 use super::{
     applied_history::AppliedHistory,
-    mirror::KeyspaceMirror,
+    keyspace_cache::KeyspaceCache,
     page::{Page, PageSpec},
 };
 use crate::{
@@ -28,33 +28,33 @@ pub(super) struct StoredPage {
 impl StoredPage {
     /// Reads the first rows of `range`. `before` must be a head that was read before this call.
     pub async fn read(
-        mirror: &KeyspaceMirror,
+        cache: &KeyspaceCache,
         range: &KeyRange,
-        want: PageSpec,
+        spec: PageSpec,
         before: &Head,
         queue: ScanQueue,
     ) -> Result<StoredPage, Error> {
         let generation = before.generation;
         // Skip the row: a recent event determines the key's contents anyway, and the applier may have the row locked.
-        if want == PageSpec::Key && mirror.has_recent_event(range, before) {
+        if spec == PageSpec::Key && cache.has_recent_event(range, before) {
             return Ok(StoredPage { page: Page::default(), generation, applied: before.applied });
         }
-        let span = mirror.with_applied_history(AppliedHistory::span).expect("a head is known");
-        let bytes_max = mirror.limits().part_bytes;
-        let rows = || mirror.rows.current_range(range);
-        let StaleRead { rows: page, as_of } = match want {
-            PageSpec::Key => get(mirror, &range.start, span.recency).await?,
+        let span = cache.with_applied_history(AppliedHistory::span).expect("a head is known");
+        let bytes_max = cache.limits().part_bytes;
+        let rows = || cache.rows.current_range(range);
+        let StaleRead { rows: page, as_of } = match spec {
+            PageSpec::Key => get(cache, &range.start, span.freshness).await?,
             PageSpec::Values(rows_max) => {
-                scan(mirror, Scan::values(rows(), rows_max, bytes_max).in_queue(queue), span.recency).await?
+                scan(cache, Scan::values(rows(), rows_max, bytes_max).in_queue(queue), span.freshness).await?
             }
             PageSpec::Keys(rows_max) => {
-                scan(mirror, Scan::keys(rows(), rows_max, bytes_max).in_queue(queue), span.recency).await?
+                scan(cache, Scan::keys(rows(), rows_max, bytes_max).in_queue(queue), span.freshness).await?
             }
         };
         let Some(as_of) = as_of else { return Ok(StoredPage { page, generation, applied: before.applied }) };
-        invariant!(as_of > span.recency.required, "a replica serves rows that are older than every mark");
+        invariant!(as_of > span.freshness.required, "a replica serves rows that are older than every mark");
         let applied =
-            mirror.with_applied_history(|marks| marks.latest_before(as_of)).unwrap_or(span.oldest).min(before.applied);
+            cache.with_applied_history(|history| history.latest_before(as_of)).unwrap_or(span.oldest).min(before.applied);
         probe!(
             Etcd,
             applied < before.applied,
@@ -64,15 +64,15 @@ impl StoredPage {
     }
 }
 
-async fn get(mirror: &KeyspaceMirror, key: &[u8], recency: Freshness) -> Result<StaleRead<Page>, Error> {
-    let StaleRead { rows, as_of } = mirror.storage().get_stale(mirror.rows.current(key), recency).await?;
+async fn get(cache: &KeyspaceCache, key: &[u8], freshness: Freshness) -> Result<StaleRead<Page>, Error> {
+    let StaleRead { rows, as_of } = cache.storage().get_stale(cache.rows.current(key), freshness).await?;
     let kv = rows.map(|row| decode_kv(Bytes::copy_from_slice(key), row)).transpose()?;
     Ok(StaleRead { rows: Page { kvs: Vec::from_iter(kv), next: None }, as_of })
 }
 
-async fn scan(mirror: &KeyspaceMirror, scan: Scan, recency: Freshness) -> Result<StaleRead<Page>, Error> {
-    let prefix = mirror.rows.current(&[]).len();
-    let StaleRead { rows: (found, next), as_of } = mirror.storage().scan_stale(scan, recency).await?;
+async fn scan(cache: &KeyspaceCache, scan: Scan, freshness: Freshness) -> Result<StaleRead<Page>, Error> {
+    let prefix = cache.rows.current(&[]).len();
+    let StaleRead { rows: (found, next), as_of } = cache.storage().scan_stale(scan, freshness).await?;
     let kvs = found.into_iter().map(|(key, row)| decode_kv(key.slice(prefix..), row)).collect::<Result<_, _>>()?;
     Ok(StaleRead { rows: Page { kvs, next: next.map(|next| next[prefix..].to_vec()) }, as_of })
 }

@@ -21,11 +21,11 @@ use super::batch::LogBatch;
 
 /// The subscriptions to one keyspace on one node. Clones share the same state.
 #[derive(Clone, Default)]
-pub(crate) struct Subscriptions(Arc<Mutex<Table>>);
+pub(crate) struct Subscriptions(Arc<Mutex<SubscriptionTable>>);
 
 #[derive(Default)]
-struct Table {
-    index: RangeIndex<Entry>,
+struct SubscriptionTable {
+    index: RangeIndex<SubscriptionEntry>,
     count: usize,
     listeners: usize,
     /// Notified when the number of listeners rises from zero to one.
@@ -36,7 +36,7 @@ struct Table {
 }
 
 /// The part of a [`Subscription`] that is stored in the index by key range.
-struct Entry {
+struct SubscriptionEntry {
     id: i64,
     wakeup: Arc<Wakeup>,
     is_parked: Arc<AtomicBool>,
@@ -66,7 +66,7 @@ pub(crate) struct Subscription {
 }
 
 impl Subscriptions {
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, SubscriptionTable> {
         self.0.lock().expect("no holder panics")
     }
 
@@ -99,7 +99,7 @@ impl Subscriptions {
     fn add(&self, range: KeyRange, id: i64, wakeup: &Arc<Wakeup>) -> Subscription {
         let (mut table, is_parked) = (self.lock(), Arc::<AtomicBool>::default());
         let number = table.next_number;
-        table.index.insert(&range, number, Entry { id, wakeup: wakeup.clone(), is_parked: is_parked.clone() });
+        table.index.insert(&range, number, SubscriptionEntry { id, wakeup: wakeup.clone(), is_parked: is_parked.clone() });
         (table.next_number, table.count) = (number + 1, table.count + 1);
         Subscription { subscriptions: self.clone(), range, number, is_parked }
     }
@@ -133,9 +133,9 @@ impl Subscriptions {
     }
 }
 
-impl Table {
+impl SubscriptionTable {
     fn wake(&self, range: &KeyRange) {
-        for Entry { id, wakeup, is_parked } in self.index.watchers(range) {
+        for SubscriptionEntry { id, wakeup, is_parked } in self.index.watchers(range) {
             if is_parked.swap(false, SeqCst) {
                 wakeup.woken.lock().expect("no holder panics").insert(*id, self.revision + 1);
                 wakeup.notify.notify_one();

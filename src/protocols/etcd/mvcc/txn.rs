@@ -76,7 +76,7 @@ pub(crate) async fn run(
     txn: &TxnRequest,
     has_lease: HasLease<'_>,
 ) -> Result<TxnResponse, Error> {
-    let mirror = draft.view.mirror;
+    let cache = draft.view.cache;
     let mut outcomes = Vec::new();
     let mut chosen = Vec::new();
     select_branches(draft, txn, &mut outcomes, &mut chosen).await?;
@@ -96,9 +96,9 @@ pub(crate) async fn run(
             range.check_revision(&draft.view).await?;
         }
     }
-    let limits = mirror.limits();
+    let limits = cache.limits();
     let bytes_max = if draft.view.is_for_sequencer() { limits.write_response_bytes } else { limits.response_bytes };
-    let mut budget = Budget::new(mirror.host(), Pool::Responses, bytes_max);
+    let mut budget = Budget::new(cache.host(), Pool::Responses, bytes_max);
     outcomes.reverse();
     let response = execute(draft, txn, &mut outcomes, &mut budget).await?;
     draft.end_revision();

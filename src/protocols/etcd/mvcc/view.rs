@@ -17,7 +17,7 @@ use std::{
 use matrixkv_base::{planted, probe::probe, types::KeyRange};
 
 use super::{
-    mirror::KeyspaceMirror,
+    keyspace_cache::KeyspaceCache,
     overlay::Overlay,
     page::{Page, PageSpec},
     read_queues::PagePermit,
@@ -39,7 +39,7 @@ pub(crate) trait ProgressObserver: Sync {
 
 /// A consistent, read-only view of a keyspace at one revision.
 pub(crate) struct View<'a> {
-    pub mirror: &'a KeyspaceMirror,
+    pub cache: &'a KeyspaceCache,
     /// The keyspace head that fixes the view's revision. It is set lazily, because the first read of rows must be
     /// followed by a read of the head anyway, which then serves both purposes.
     head: OnceLock<Head>,
@@ -55,7 +55,7 @@ pub(crate) struct View<'a> {
 /// Rows that were read before the head, along with the permits for their memory.
 struct Prefetched {
     range: KeyRange,
-    want: PageSpec,
+    spec: PageSpec,
     stored: StoredPage,
     _page_permit: Option<PagePermit>,
     _memory: Vec<Permit<'static>>,
@@ -63,14 +63,14 @@ struct Prefetched {
 
 impl<'a> View<'a> {
     /// Returns a linearizable view, whose revision is fixed by a read of the head that begins after this call.
-    pub fn new(mirror: &'a KeyspaceMirror, memory_timeout: Duration) -> View<'a> {
-        View { mirror, head: OnceLock::new(), sequencer: None, memory_timeout, prefetched: Mutex::default() }
+    pub fn new(cache: &'a KeyspaceCache, memory_timeout: Duration) -> View<'a> {
+        View { cache, head: OnceLock::new(), sequencer: None, memory_timeout, prefetched: Mutex::default() }
     }
 
     /// Returns a sequencer's view at `head`. Its results are valid only once the head is confirmed to be unchanged.
-    pub fn for_sequencer(mirror: &'a KeyspaceMirror, head: Head, observer: &'a dyn ProgressObserver) -> View<'a> {
+    pub fn for_sequencer(cache: &'a KeyspaceCache, head: Head, observer: &'a dyn ProgressObserver) -> View<'a> {
         View {
-            mirror,
+            cache,
             head: head.into(),
             sequencer: Some(observer),
             memory_timeout: Duration::ZERO,
@@ -92,7 +92,7 @@ impl<'a> View<'a> {
         if let Some(head) = self.head.get() {
             return Ok(head);
         }
-        let head = self.mirror.sync().await?;
+        let head = self.cache.sync_head().await?;
         Ok(self.head.get_or_init(|| head))
     }
 
@@ -100,8 +100,8 @@ impl<'a> View<'a> {
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Error> {
         // Read the head first only if the key is cached. A stored row must be followed by a read of the head, so for an
         // uncached key the head would be read twice.
-        if self.mirror.has_cached(key)
-            && let Some(kv) = self.mirror.cached_key(key, self.head().await?)
+        if self.cache.has_cached_key(key)
+            && let Some(kv) = self.cache.cached_key(key, self.head().await?)
         {
             probe!(Etcd, !self.is_for_sequencer(), "a get of an etcd key is answered from its node's cache");
             return Ok(Some(kv));
@@ -109,7 +109,7 @@ impl<'a> View<'a> {
         let kv = Box::pin(self.page(&KeyRange::of_key(key), PageSpec::Key, None)).await?.kvs.pop();
         // Do not cache a sequencer's read: its head is not confirmed yet, so the result may be stale.
         if let Some(kv) = kv.as_ref().filter(|_| !self.is_for_sequencer()) {
-            self.mirror.cache(kv, self.head().await?);
+            self.cache.cache_key(kv, self.head().await?);
         }
         Ok(kv)
     }
@@ -123,30 +123,30 @@ impl<'a> View<'a> {
     pub(super) async fn prefetch(
         &self,
         range: &KeyRange,
-        want: PageSpec,
+        spec: PageSpec,
     ) -> Result<Option<(usize, Option<Vec<u8>>)>, Error> {
-        let turn = match want {
+        let page_permit = match spec {
             PageSpec::Key => None,
-            _ if self.prefetched().iter().all(|early| early.want == PageSpec::Key) => {
-                Some(self.mirror.read_queues().acquire_page(self.memory_timeout).await?)
+            _ if self.prefetched().iter().all(|entry| entry.spec == PageSpec::Key) => {
+                Some(self.cache.read_queues().acquire_page(self.memory_timeout).await?)
             }
-            _ => match self.mirror.read_queues().try_acquire_page() {
+            _ => match self.cache.read_queues().try_acquire_page() {
                 None => return Ok(None),
-                turn => turn,
+                page_permit => page_permit,
             },
         };
-        let early = self.read_rows(range, want, turn).await?;
+        let entry = self.read_rows(range, spec, page_permit).await?;
         assert!(self.head.get().is_none(), "the head is read after the rows");
-        let found = (early.stored.page.bytes(), early.stored.page.next.clone());
-        self.prefetched().push(early);
+        let found = (entry.stored.page.bytes(), entry.stored.page.next.clone());
+        self.prefetched().push(entry);
         Ok(Some(found))
     }
 
-    fn take_prefetched(&self, range: &KeyRange, want: PageSpec) -> Option<StoredPage> {
-        let mut ahead = self.prefetched();
-        let place = ahead.iter().position(|early| early.want == want && early.range == *range)?;
+    fn take_prefetched(&self, range: &KeyRange, spec: PageSpec) -> Option<StoredPage> {
+        let mut entries = self.prefetched();
+        let index = entries.iter().position(|entry| entry.spec == spec && entry.range == *range)?;
         // Keep a single key after use, because a compare and an operation often refer to the same key.
-        Some(if want == PageSpec::Key { ahead[place].stored.clone() } else { ahead.remove(place).stored })
+        Some(if spec == PageSpec::Key { entries[index].stored.clone() } else { entries.remove(index).stored })
     }
 
     /// Reads the stored rows of a page, and charges them to the memory for responses. They are held during the read of
@@ -154,59 +154,59 @@ impl<'a> View<'a> {
     async fn read_rows(
         &self,
         range: &KeyRange,
-        want: PageSpec,
-        mut turn: Option<PagePermit>,
+        spec: PageSpec,
+        mut page_permit: Option<PagePermit>,
     ) -> Result<Prefetched, Error> {
-        let before = match self.mirror.known() {
-            Some(known) => known,
-            None => self.mirror.sync().await?,
+        let before = match self.cache.cached_head() {
+            Some(head) => head,
+            None => self.cache.sync_head().await?,
         };
-        let stored = StoredPage::read(self.mirror, range, want, &before, self.mirror.read_queues().queue()).await?;
+        let stored = StoredPage::read(self.cache, range, spec, &before, self.cache.read_queues().queue()).await?;
         let bytes = stored.page.bytes();
-        turn.iter_mut().for_each(|turn| turn.shrink(bytes));
-        let pool = if want == PageSpec::Key { Pool::Responses } else { Pool::Lists };
-        let mut budget = Budget::new(self.mirror.host(), pool, usize::MAX);
+        page_permit.iter_mut().for_each(|page_permit| page_permit.shrink(bytes));
+        let pool = if spec == PageSpec::Key { Pool::Responses } else { Pool::Lists };
+        let mut budget = Budget::new(self.cache.host(), pool, usize::MAX);
         budget.charge(bytes)?;
-        Ok(Prefetched { range: range.clone(), want, stored, _page_permit: turn, _memory: budget.into_permits() })
+        Ok(Prefetched { range: range.clone(), spec, stored, _page_permit: page_permit, _memory: budget.into_permits() })
     }
 
     /// Returns the stored rows of a page, and a head that was read after them.
-    async fn rows_and_head(&self, range: &KeyRange, want: PageSpec) -> Result<(StoredPage, Head), Error> {
+    async fn rows_and_head(&self, range: &KeyRange, spec: PageSpec) -> Result<(StoredPage, Head), Error> {
         if self.is_for_sequencer() {
             let head = self.head().await?;
-            let stored = StoredPage::read(self.mirror, range, want, head, ScanQueue::Node).await?;
+            let stored = StoredPage::read(self.cache, range, spec, head, ScanQueue::Node).await?;
             self.record_progress();
             return Ok((stored, head.clone()));
         }
         if !self.prefetched().is_empty() {
             let head = self.head().await?;
-            if let Some(stored) = self.take_prefetched(range, want) {
+            if let Some(stored) = self.take_prefetched(range, spec) {
                 return Ok((stored, head.clone()));
             }
         }
-        let mut turn = None;
-        if want != PageSpec::Key {
-            self.prefetched().retain(|early| early.want == PageSpec::Key);
-            turn = Some(self.mirror.read_queues().acquire_page(self.memory_timeout).await?);
+        let mut page_permit = None;
+        if spec != PageSpec::Key {
+            self.prefetched().retain(|entry| entry.spec == PageSpec::Key);
+            page_permit = Some(self.cache.read_queues().acquire_page(self.memory_timeout).await?);
         }
-        let early = self.read_rows(range, want, turn).await?;
-        let head = self.mirror.sync().await?;
-        Ok((early.stored, head))
+        let entry = self.read_rows(range, spec, page_permit).await?;
+        let head = self.cache.sync_head().await?;
+        Ok((entry.stored, head))
     }
 
     /// Returns the first page of `range` at `revision`, or at the view's revision if that is `None`.
-    pub async fn page(&self, range: &KeyRange, want: PageSpec, revision: Option<i64>) -> Result<Page, Error> {
+    pub async fn page(&self, range: &KeyRange, spec: PageSpec, revision: Option<i64>) -> Result<Page, Error> {
         for _ in 0..READ_ATTEMPTS {
-            let (StoredPage { mut page, generation, applied }, after) = self.rows_and_head(range, want).await?;
-            let own = self.head.get_or_init(|| after.clone());
-            if own.generation != after.generation {
+            let (StoredPage { mut page, generation, applied }, after) = self.rows_and_head(range, spec).await?;
+            let view_head = self.head.get_or_init(|| after.clone());
+            if view_head.generation != after.generation {
                 return Err(Cause::Compacted.into());
             }
             if generation == after.generation {
                 planted!(EtcdReadWithoutLog, return Ok(page));
-                let revision = revision.unwrap_or(own.revision);
-                match self.correct_from_log(&mut page, range, want, revision, applied, &after).await {
-                    Err(why) if why.is(Cause::Compacted) && revision >= self.mirror.sync().await?.compacted => {}
+                let revision = revision.unwrap_or(view_head.revision);
+                match self.correct_from_log(&mut page, range, spec, revision, applied, &after).await {
+                    Err(error) if error.is(Cause::Compacted) && revision >= self.cache.sync_head().await?.compacted => {}
                     result => return result.map(|()| page),
                 }
             }
@@ -221,25 +221,25 @@ impl<'a> View<'a> {
         &self,
         page: &mut Page,
         range: &KeyRange,
-        want: PageSpec,
+        spec: PageSpec,
         revision: i64,
-        mark: i64,
+        applied: i64,
         head: &Head,
     ) -> Result<(), Error> {
-        let mirror = self.mirror;
-        let after = mark.min(revision);
+        let cache = self.cache;
+        let after = applied.min(revision);
         let window = KeyRange { start: range.start.clone(), end: page.next.clone().unwrap_or(range.end.clone()) };
         if after >= head.revision || !window.contains(&window.start) {
             return Ok(());
         }
-        let page_bytes = mirror.limits().part_bytes;
-        let is_costly = !matches!(want, PageSpec::Key) && !mirror.has_in_tail(after, head);
-        let for_all_pages = if is_costly { self.shared_overlay(range, revision, after, head) } else { None };
-        let of_page = || Overlay::new(head, revision, window.clone(), after, page_bytes);
-        let mut overlay = self.extend_overlay(for_all_pages.unwrap_or_else(of_page), head).await?;
+        let page_bytes = cache.limits().part_bytes;
+        let is_costly = !matches!(spec, PageSpec::Key) && !cache.has_cached_log_after(after, head);
+        let shared = if is_costly { self.shared_overlay(range, revision, after, head) } else { None };
+        let new_page_overlay = || Overlay::new(head, revision, window.clone(), after, page_bytes);
+        let mut overlay = self.extend_overlay(shared.unwrap_or_else(new_page_overlay), head).await?;
         // New events for earlier pages have evicted this page's keys from the shared overlay, so build a separate one.
         if !overlay.range.contains(&window.start) {
-            overlay = self.extend_overlay(of_page(), head).await?;
+            overlay = self.extend_overlay(new_page_overlay(), head).await?;
         }
         let (changes, end) = overlay.changes_in(&window, page_bytes);
         if let Some(end) = end {
@@ -249,7 +249,7 @@ impl<'a> View<'a> {
         }
         page.apply_changes(changes);
         if is_costly {
-            mirror.with_overlays(|kept| kept.insert(overlay));
+            cache.with_overlays(|kept| kept.insert(overlay));
         }
         Ok(())
     }
@@ -258,7 +258,7 @@ impl<'a> View<'a> {
     async fn extend_overlay(&self, mut overlay: Overlay, head: &Head) -> Result<Overlay, Error> {
         let range = overlay.range.clone();
         let until = overlay.until;
-        self.mirror.visit_log(&range, until, head, |event| overlay.add(event)).await?;
+        self.cache.visit_log(&range, until, head, |event| overlay.add(event)).await?;
         overlay.until = until.max(head.revision);
         Ok(overlay)
     }
@@ -266,13 +266,13 @@ impl<'a> View<'a> {
     /// Returns the overlay that an earlier page of the same range read has cached, or a new one for all of `range`.
     /// Returns `None` if there is no memory for a new one.
     fn shared_overlay(&self, range: &KeyRange, revision: i64, after: i64, head: &Head) -> Option<Overlay> {
-        let mirror = self.mirror;
-        if let Some(kept) = mirror.with_overlays(|kept| kept.take(head, revision, range, after)) {
+        let cache = self.cache;
+        if let Some(kept) = cache.with_overlays(|kept| kept.take(head, revision, range, after)) {
             probe!(Etcd, "a page of an etcd list uses the pass over the log of an earlier page");
             return Some(kept);
         }
-        let bytes_max = mirror.limits().part_bytes.max(mirror.tail_bytes() / 2);
-        let permit = mirror.host().reserve_memory(Pool::Events, bytes_max)?;
+        let bytes_max = cache.limits().part_bytes.max(cache.tail_bytes() / 2);
+        let permit = cache.host().reserve_memory(Pool::Events, bytes_max)?;
         Some(Overlay::new(head, revision, range.clone(), after, bytes_max).with_memory(permit))
     }
 }

@@ -22,7 +22,7 @@ use crate::{
         rows::Head,
     },
     host::{Pool, attach_permit},
-    mvcc::{KeyspaceMirror, Listener},
+    mvcc::{KeyspaceCache, Listener},
 };
 
 /// The watch id of a response that does not belong to a particular watcher.
@@ -35,7 +35,7 @@ const ROUND_BYTES: usize = 1 << 20;
 
 /// The server side of one watch stream. Each *round* produces the responses for a stretch of the log.
 pub(crate) struct WatchStream<'a> {
-    mirror: &'a KeyspaceMirror,
+    cache: &'a KeyspaceCache,
     listener: Listener,
     watchers: BTreeMap<i64, Watcher>,
     /// The ids of the watchers that may have undelivered events. [`Self::run_round`] looks for events only for these.
@@ -63,22 +63,22 @@ pub(crate) enum NextRound {
 
 impl Drop for WatchStream<'_> {
     fn drop(&mut self) {
-        self.mirror.host().record_watch_metrics(-(self.watchers.len() as i64), 0);
+        self.cache.host().record_watch_metrics(-(self.watchers.len() as i64), 0);
     }
 }
 
 impl<'a> WatchStream<'a> {
-    pub async fn open(mirror: &'a KeyspaceMirror) -> Result<WatchStream<'a>, Error> {
-        let generation = mirror.sync().await?.generation;
+    pub async fn open(cache: &'a KeyspaceCache) -> Result<WatchStream<'a>, Error> {
+        let generation = cache.sync_head().await?.generation;
         Ok(WatchStream {
-            mirror,
-            listener: mirror.subscriptions().listen(),
+            cache,
+            listener: cache.subscriptions().listen(),
             watchers: BTreeMap::new(),
             awake: BTreeSet::new(),
             next_id: 0,
             generation,
             progress_request: None,
-            next_progress: mirror.host().now() + PROGRESS_INTERVAL,
+            next_progress: cache.host().now() + PROGRESS_INTERVAL,
             serves_oldest: false,
             outbox: Vec::new(),
         })
@@ -100,7 +100,7 @@ impl<'a> WatchStream<'a> {
 
     /// Queues the responses for the next events that the watchers need, and any progress notifications that are due.
     pub async fn run_round(&mut self) -> Result<NextRound, Error> {
-        let head = self.mirror.known().expect("there was a sync").ensure_open()?;
+        let head = self.cache.cached_head().expect("there was a sync").ensure_open()?;
         // Collect the woken watchers after reading the head, so that they include every watcher with an event up to
         // that head.
         for (id, next) in self.listener.take_woken() {
@@ -115,7 +115,7 @@ impl<'a> WatchStream<'a> {
         buggify!(Etcd, "etcd-watch-late");
         let has_all = self.deliver_events(&head).await;
         self.report_progress(&head);
-        let now = self.mirror.host().now();
+        let now = self.cache.host().now();
         if now >= self.next_progress {
             self.next_progress = now + PROGRESS_INTERVAL;
             self.notify_idle_watchers(&head);
@@ -129,7 +129,7 @@ impl<'a> WatchStream<'a> {
     }
 
     fn respond(&mut self, watch_id: i64, revision: i64, response: WatchResponse) {
-        self.outbox.push(frame(&WatchResponse { header: self.mirror.shared.header(revision), watch_id, ..response }));
+        self.outbox.push(frame(&WatchResponse { header: self.cache.shared.header(revision), watch_id, ..response }));
     }
 
     /// Creates a watcher, or queues a response with the reason for rejecting it. A watcher without a start revision
@@ -149,7 +149,7 @@ impl<'a> WatchStream<'a> {
 
     /// Cancels a watcher at the client's request.
     pub fn remove(&mut self, id: i64) {
-        let revision = self.mirror.known().map_or(0, |head| head.revision);
+        let revision = self.cache.cached_head().map_or(0, |head| head.revision);
         self.cancel(id, revision, WatchResponse::default());
     }
 
@@ -160,13 +160,13 @@ impl<'a> WatchStream<'a> {
 
     /// Validates `request` and adds the watcher. An error is the cancel reason to send to the client.
     fn add(&mut self, mut request: WatchCreateRequest, head: &Head) -> Result<(), String> {
-        let mirror = self.mirror;
+        let cache = self.cache;
         if request.start_revision < 0 {
             return Err(Error::from(Cause::Compacted).to_string());
         }
         let key = if request.key.is_empty() { &[0][..] } else { &request.key };
         let range = key_range(key, &request.range_end).ok_or("mvcc: watcher range is empty")?;
-        if range.start.len().max(range.end.len()) > mirror.limits().key_bytes {
+        if range.start.len().max(range.end.len()) > cache.limits().key_bytes {
             return Err("matrixkv: the key is too long (limits.key-bytes-max)".into());
         }
         if request.watch_id < 0 || request.filters.iter().any(|filter| ![PUT, DELETE].contains(filter)) {
@@ -176,7 +176,7 @@ impl<'a> WatchStream<'a> {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
         let _permit =
-            mirror.shared.watcher_permit().ok_or("matrixkv: this node has too many watchers (limits.watchers-max)")?;
+            cache.shared.watcher_permit().ok_or("matrixkv: this node has too many watchers (limits.watchers-max)")?;
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).expect("watchers are few");
@@ -191,7 +191,7 @@ impl<'a> WatchStream<'a> {
         self.watchers
             .insert(id, Watcher { id, request, subscription, next_revision: next.max(2), is_idle: true, _permit });
         self.awake.insert(id);
-        mirror.host().record_watch_metrics(1, 0);
+        cache.host().record_watch_metrics(1, 0);
         self.respond(id, head.revision, WatchResponse { created: true, ..WatchResponse::default() });
         if next < head.compacted {
             self.cancel_as_compacted(id, head, head.compacted, String::new());
@@ -202,7 +202,7 @@ impl<'a> WatchStream<'a> {
     fn cancel(&mut self, id: i64, revision: i64, response: WatchResponse) {
         self.awake.remove(&id);
         if self.watchers.remove(&id).is_some() {
-            self.mirror.host().record_watch_metrics(-1, 0);
+            self.cache.host().record_watch_metrics(-1, 0);
             self.respond(id, revision, WatchResponse { canceled: true, ..response });
         }
     }
@@ -233,16 +233,16 @@ impl<'a> WatchStream<'a> {
         self.cancel_if_replaced(head);
         let behind = self.awake.iter().map(|id| self.watchers[id].next_revision).filter(|next| *next <= head.revision);
         let Some(first) = (if self.serves_oldest { behind.min() } else { behind.max() }) else { return true };
-        let mirror = self.mirror;
-        let mut ended = Vec::new();
+        let cache = self.cache;
+        let mut failed = Vec::new();
         let mut has_all = true;
-        let batches = match mirror.cached_log(first - 1, head) {
+        let batches = match cache.cached_log(first - 1, head) {
             Some(batches) => Ok(batches),
             None => {
                 // Rows read from the cluster are valid only if the keyspace was not replaced in the meantime, so check
                 // the generation afterwards.
-                let batches = mirror.read_log(first - 1, head).await;
-                if !mirror.sync().await.is_ok_and(|after| after.generation == head.generation) {
+                let batches = cache.read_log(first - 1, head).await;
+                if !cache.sync_head().await.is_ok_and(|after| after.generation == head.generation) {
                     return false;
                 }
                 batches
@@ -254,7 +254,7 @@ impl<'a> WatchStream<'a> {
                 // behind the events sent.
                 batches.retain(|batch| batch.row.after < head.revision);
                 let last = batches.last().map_or(first, |batch| batch.row.last);
-                let header = mirror.shared.header(0).unwrap_or_default();
+                let header = cache.shared.header(0).unwrap_or_default();
                 let mut bytes = 0;
                 for id in &self.awake {
                     let watcher = self.watchers.get_mut(id).expect("a canceled watcher is not awake");
@@ -263,16 +263,16 @@ impl<'a> WatchStream<'a> {
                     }
                     // A large commit stores its events in any number of separate part rows, so reserve memory before
                     // reading them. The size of the log rows themselves is bounded.
-                    let staged = watcher.staged_bytes(mirror, &batches);
-                    let granted = (staged > 0).then(|| mirror.shared.reserve_memory(Pool::Events, staged));
+                    let staged = watcher.staged_bytes(cache, &batches);
+                    let granted = (staged > 0).then(|| cache.shared.reserve_memory(Pool::Events, staged));
                     if matches!(granted, Some(None)) {
                         has_all = false;
                         break;
                     }
-                    let responses = match watcher.responses(mirror, &batches, &header).await {
+                    let responses = match watcher.responses(cache, &batches, &header).await {
                         Ok(responses) => responses,
                         Err(DeliveryError { resume_at, error }) => {
-                            ended.push((watcher.id, resume_at, error));
+                            failed.push((watcher.id, resume_at, error));
                             continue;
                         }
                     };
@@ -280,7 +280,7 @@ impl<'a> WatchStream<'a> {
                         let enough =
                             granted.flatten().filter(|_| responses.bytes <= staged && staged <= 2 * responses.bytes);
                         let Some(permit) =
-                            enough.or_else(|| mirror.shared.reserve_memory(Pool::Events, responses.bytes))
+                            enough.or_else(|| cache.shared.reserve_memory(Pool::Events, responses.bytes))
                         else {
                             probe!(Etcd, "an etcd watcher finds no memory for its events");
 
@@ -290,7 +290,7 @@ impl<'a> WatchStream<'a> {
                         let mut frames = responses.frames;
                         let last_frame = frames.pop().map(|frame| attach_permit(frame, permit));
                         self.outbox.extend(frames.into_iter().chain(last_frame));
-                        mirror.host().record_watch_metrics(0, responses.events);
+                        cache.host().record_watch_metrics(0, responses.events);
                         (watcher.is_idle, bytes) = (false, bytes + responses.bytes);
                     }
                     watcher.next_revision = last + 1;
@@ -299,19 +299,19 @@ impl<'a> WatchStream<'a> {
                     }
                 }
             }
-            Err(why) => {
-                probe!(Etcd, why.is(Cause::Compacted), "a slow etcd watcher meets a log that is trimmed");
+            Err(error) => {
+                probe!(Etcd, error.is(Cause::Compacted), "a slow etcd watcher meets a log that is trimmed");
                 let waiting =
                     self.awake.iter().map(|id| &self.watchers[id]).filter(|watcher| watcher.next_revision == first);
-                ended.extend(waiting.map(|watcher| (watcher.id, first + 1, why.clone())));
+                failed.extend(waiting.map(|watcher| (watcher.id, first + 1, error.clone())));
             }
         }
-        for (id, resume_at, why) in ended {
-            if why.is_transient() {
+        for (id, resume_at, error) in failed {
+            if error.is_transient() {
                 has_all = false;
             } else {
-                let head = mirror.known().unwrap_or_else(|| head.clone());
-                let reason = if why.is(Cause::Compacted) { String::new() } else { why.to_string() };
+                let head = cache.cached_head().unwrap_or_else(|| head.clone());
+                let reason = if error.is(Cause::Compacted) { String::new() } else { error.to_string() };
                 self.cancel_as_compacted(id, &head, resume_at.max(head.compacted), reason);
             }
         }

@@ -13,7 +13,7 @@ use crate::{
         grpc::{PREFIX_BYTES, frame_in_place},
         proto::{Event, KeyValue, PUT, ResponseHeader, WatchCreateRequest, WatchResponse},
     },
-    mvcc::{KeyspaceMirror, LogBatch, Subscription},
+    mvcc::{KeyspaceCache, LogBatch, Subscription},
 };
 
 /// The protobuf field number of [`WatchResponse::events`].
@@ -60,9 +60,9 @@ pub(crate) struct DeliveryError {
 impl Watcher {
     /// Returns an upper bound for the bytes that this watcher's responses need for the events of `batches` that are
     /// stored in separate [part rows](crate::format::rows::LogRow::parts).
-    pub fn staged_bytes(&self, mirror: &KeyspaceMirror, batches: &[Arc<LogBatch>]) -> usize {
+    pub fn staged_bytes(&self, cache: &KeyspaceCache, batches: &[Arc<LogBatch>]) -> usize {
         let unseen = batches.iter().filter(|batch| batch.row.last >= self.next_revision);
-        let limits = mirror.limits();
+        let limits = cache.limits();
         unseen
             .map(|batch| {
                 (batch.parts_in(&self.subscription.range).len() * limits.part_bytes).min(limits.response_bytes)
@@ -73,16 +73,16 @@ impl Watcher {
     /// Builds the responses for the events in `batches` that this watcher has not received yet.
     pub async fn responses(
         &self,
-        mirror: &KeyspaceMirror,
+        cache: &KeyspaceCache,
         batches: &[Arc<LogBatch>],
         header: &ResponseHeader,
     ) -> Result<ResponseBuilder, DeliveryError> {
         let mut responses = ResponseBuilder::default();
         for batch in batches.iter().filter(|batch| batch.row.last >= self.next_revision) {
-            let gap = |error| DeliveryError { resume_at: batch.row.last + 1, error };
+            let undeliverable = |error| DeliveryError { resume_at: batch.row.last + 1, error };
             for number in batch.parts_in(&self.subscription.range) {
-                let part = mirror.read_part(batch, number).await.map_err(gap)?;
-                self.add_events(&mut responses, &part, mirror, header).map_err(gap)?;
+                let part = cache.read_part(batch, number).await.map_err(undeliverable)?;
+                self.add_events(&mut responses, &part, cache, header).map_err(undeliverable)?;
                 for put in part.events_in(&self.subscription.range).filter(|it| self.request.prev_kv && it.kind == PUT)
                 {
                     let KeyValue { key, mod_revision, .. } = put.key_value();
@@ -92,7 +92,7 @@ impl Watcher {
                         .or_insert_with(|| put.prev_kv.clone());
                 }
             }
-            self.add_events(&mut responses, batch, mirror, header).map_err(gap)?;
+            self.add_events(&mut responses, batch, cache, header).map_err(undeliverable)?;
         }
         self.finish_response(&mut responses, header, false);
         Ok(responses)
@@ -102,7 +102,7 @@ impl Watcher {
         &self,
         responses: &mut ResponseBuilder,
         batch: &LogBatch,
-        mirror: &KeyspaceMirror,
+        cache: &KeyspaceCache,
         header: &ResponseHeader,
     ) -> Result<(), Error> {
         let is_wanted = |event: &&Event| {
@@ -121,12 +121,12 @@ impl Watcher {
             let is_same = revision == responses.revision;
             if !is_same && responses.current.len() + bytes > RESPONSE_BYTES {
                 self.finish_response(responses, header, false);
-            } else if self.request.fragment && responses.current.len() + bytes > mirror.limits().request_bytes {
+            } else if self.request.fragment && responses.current.len() + bytes > cache.limits().request_bytes {
                 probe!(Etcd, "the events of an etcd revision come in fragments");
                 self.finish_response(responses, header, true);
             }
             responses.revision_bytes = if is_same { responses.revision_bytes + bytes } else { bytes };
-            if responses.revision_bytes > mirror.limits().response_bytes {
+            if responses.revision_bytes > cache.limits().response_bytes {
                 return Err(Error::exhausted(format_args!(
                     "the events of revision {revision} are too many for one watcher (limits.memory-max); read the keys again"
                 )));
@@ -141,13 +141,13 @@ impl Watcher {
     /// Finishes the response under construction, if it has any events. Protobuf allows any field order, so the
     /// remaining fields are appended after the events.
     fn finish_response(&self, responses: &mut ResponseBuilder, header: &ResponseHeader, fragment: bool) {
-        let mut open = std::mem::take(&mut responses.current);
-        if !open.is_empty() {
+        let mut frame = std::mem::take(&mut responses.current);
+        if !frame.is_empty() {
             // Some clients resume after the revision in the header, so it must not be ahead of the events.
             let header = Some(ResponseHeader { revision: responses.revision, ..header.clone() });
-            WatchResponse { header, watch_id: self.id, fragment, ..WatchResponse::default() }.encode_raw(&mut open);
-            responses.bytes += open.len();
-            responses.frames.push(frame_in_place(open));
+            WatchResponse { header, watch_id: self.id, fragment, ..WatchResponse::default() }.encode_raw(&mut frame);
+            responses.bytes += frame.len();
+            responses.frames.push(frame_in_place(frame));
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::{
         rows::{Head, current_value},
     },
     host::SpacePolicy,
-    mvcc::KeyspaceMirror,
+    mvcc::KeyspaceCache,
 };
 
 /// How long the applier lets commits accumulate, so that each transaction has many rows and a hot key is written only
@@ -36,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The sequencer's background task that copies committed events from the log to the per-key rows.
 pub(crate) struct Applier<'a> {
     writer: &'a Writer,
-    mirror: &'a KeyspaceMirror,
+    cache: &'a KeyspaceCache,
     progress: &'a ApplyProgress,
     fence: FencedWriter<'a>,
     /// The disk space that the current pass over the log may use.
@@ -47,14 +47,14 @@ pub(crate) struct Applier<'a> {
 
 impl<'a> Applier<'a> {
     pub fn new(writer: &'a Writer, head: &Head, progress: &'a ApplyProgress) -> Applier<'a> {
-        let mirror = &*writer.mirror;
-        let fence = FencedWriter::new(mirror, head.sequencer);
-        Applier { writer, mirror, progress, fence, space: SpacePolicy::Free, lacks_space: false }
+        let cache = &*writer.cache;
+        let fence = FencedWriter::new(cache, head.sequencer);
+        Applier { writer, cache, progress, fence, space: SpacePolicy::Free, lacks_space: false }
     }
 
     /// Applies the log until the sequencer exits and drops this future.
     pub async fn run(mut self) -> Infallible {
-        let host = self.mirror.host();
+        let host = self.cache.host();
         loop {
             buggify!(Etcd, "etcd-applier-late");
             match self.apply_next().await {
@@ -64,9 +64,9 @@ impl<'a> Applier<'a> {
                     self.progress.next_commit().await;
                     host.with_timeout(BATCH_DELAY, self.progress.backlog_ready()).await;
                 }
-                Err(why) => {
-                    if !why.is(Cause::Deposed) {
-                        log::warn!(keyspace = self.mirror.name, %why, "the log of an etcd keyspace is not applied yet");
+                Err(error) => {
+                    if !error.is(Cause::Deposed) {
+                        log::warn!(keyspace = self.cache.name, %error, "the log of an etcd keyspace is not applied yet");
                     }
                     host.sleep(RETRY_DELAY).await;
                 }
@@ -86,15 +86,15 @@ impl<'a> Applier<'a> {
             let frees_space = head.compacted > applied && self.progress.trimmed() >= applied;
             self.space = if frees_space { SpacePolicy::Reserve } else { SpacePolicy::Free };
             let applied = self.apply_pass(&head).await;
-            self.lacks_space = applied.as_ref().is_err_and(|why| why.is(Cause::NoSpace));
+            self.lacks_space = applied.as_ref().is_err_and(|error| error.is(Cause::NoSpace));
             self.writer.state().set_applier_lacks_space(self.lacks_space);
             match applied {
                 Ok(revision) => {
                     self.progress.advance(revision);
                     has_more = revision < head.revision;
                 }
-                Err(why) if why.is(Cause::NoSpace) => {}
-                Err(why) => return Err(why),
+                Err(error) if error.is(Cause::NoSpace) => {}
+                Err(error) => return Err(error),
             }
             self.writer.wake_sequencer();
         }
@@ -108,10 +108,10 @@ impl<'a> Applier<'a> {
         let mut done = self.progress.applied();
         let last = self.progress.end_of_pass().min(head.revision);
         while done < last {
-            let batches = self.mirror.read_log(done, head).await?;
+            let batches = self.cache.read_log(done, head).await?;
             for batch in batches.iter().take_while(|batch| batch.row.after < last) {
                 for number in 0..batch.row.parts.len() {
-                    let part = self.mirror.read_part(batch, number).await?;
+                    let part = self.cache.read_part(batch, number).await?;
                     self.add(&mut writes, &part.row.events).await?;
                 }
                 self.add(&mut writes, &batch.row.events).await?;
@@ -123,8 +123,8 @@ impl<'a> Applier<'a> {
     }
 
     async fn add(&mut self, writes: &mut PendingWrites, events: &[Event]) -> Result<(), Error> {
-        let rows = &self.mirror.rows;
-        let bytes_max = self.progress.pass_bytes().max(self.mirror.limits().part_bytes);
+        let rows = &self.cache.rows;
+        let bytes_max = self.progress.pass_bytes().max(self.cache.limits().part_bytes);
         for event in events {
             let key = &event.key_value().key;
             let old_lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);

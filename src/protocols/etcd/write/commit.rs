@@ -24,7 +24,7 @@ use crate::{
         rows::{Head, default_owner_key, number_value},
     },
     host::SpacePolicy,
-    mvcc::{KeyspaceMirror, LogBatch},
+    mvcc::{KeyspaceCache, LogBatch},
 };
 
 /// The maximum number of attempts for a commit whose outcome is unknown. The condition on the head ensures that it is
@@ -37,7 +37,7 @@ const LEASE_CLOCK_INTERVAL_MS: u64 = 1500;
 /// Holds the head that a sequencer wrote last, and replaces it by compare-and-swap.
 pub(super) struct Committer<'a> {
     writer: &'a Writer,
-    mirror: &'a KeyspaceMirror,
+    cache: &'a KeyspaceCache,
     head: Head,
     /// The encoded value of the head row, or `None` if the row does not exist yet.
     head_row: Option<Bytes>,
@@ -51,9 +51,9 @@ impl<'a> Committer<'a> {
     /// Takes over the keyspace by writing a new sequencer id into the head. Fails if the head no longer has the id
     /// `predecessor`.
     pub async fn take_over(writer: &'a Writer, predecessor: u64) -> Result<Committer<'a>, Error> {
-        let mirror = &*writer.mirror;
-        let host = mirror.host();
-        let head_row = mirror.storage().get(mirror.rows.head()).await?;
+        let cache = &*writer.cache;
+        let host = cache.host();
+        let head_row = cache.storage().get(cache.rows.head()).await?;
         let head = Head::decode_row(head_row.as_ref())?.ensure_open()?;
         // Give up if a third sequencer has taken over in the meantime. It may have acknowledged keep-alives that the
         // lease timers received from the predecessor do not reflect.
@@ -61,13 +61,13 @@ impl<'a> Committer<'a> {
             return Err(Cause::Deposed.into());
         }
         probe!(Etcd, head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
-        let name = host.random();
-        let progress = Arc::new(ApplyProgress::from_head(mirror, &head).await);
-        let retention = mirror.shared.retention();
-        let mut committer = Committer { writer, mirror, head, head_row, committed_at: host.now(), retention, progress };
-        let (lease_clock, lease_time) = lessor::initial_lease_clock(mirror, &committer.head);
-        let next = Head { sequencer: name, node: host.identity().1, lease_clock, lease_time, ..committer.next_head() };
-        let applier = (mirror.rows.applier(), Edit::Put(number_value(name)));
+        let sequencer_id = host.random();
+        let progress = Arc::new(ApplyProgress::from_head(cache, &head).await);
+        let retention = cache.shared.retention();
+        let mut committer = Committer { writer, cache, head, head_row, committed_at: host.now(), retention, progress };
+        let (lease_clock, lease_time) = lessor::initial_lease_clock(cache, &committer.head);
+        let next = Head { sequencer: sequencer_id, node: host.identity().1, lease_clock, lease_time, ..committer.next_head() };
+        let applier = (cache.rows.applier(), Edit::Put(number_value(sequencer_id)));
         committer.commit(next, None, vec![applier], SpacePolicy::Reserve).await?;
         committer.progress.abandon_parts(&committer.head);
         Ok(committer)
@@ -83,13 +83,13 @@ impl<'a> Committer<'a> {
 
     /// Reads the head, and fails with [`Cause::Deposed`] if another writer has changed it.
     pub async fn confirm_head(&self) -> Result<(), Error> {
-        if self.mirror.sync().await? == self.head { Ok(()) } else { Err(Cause::Deposed.into()) }
+        if self.cache.sync_head().await? == self.head { Ok(()) } else { Err(Cause::Deposed.into()) }
     }
 
     /// Does the periodic work of an idle sequencer: publishes the applied revision, runs automatic compaction, and
     /// detects a takeover. `active_for` is the time since this sequencer took over.
     pub async fn tick(&mut self, active_for: Duration) -> Result<(), Error> {
-        self.retention = self.mirror.shared.retention();
+        self.retention = self.cache.shared.retention();
         let next = self.next_head();
         let published_fields = |head: &Head| (head.applied, head.compacted, head.next_compaction);
         // A new sequencer persists the lease clock sooner. Otherwise, frequent failovers would keep the clock from
@@ -118,17 +118,17 @@ impl<'a> Committer<'a> {
 
     /// Returns the head for a next commit that changes no key.
     pub fn next_head(&self) -> Head {
-        let passed = self.mirror.host().now().since(self.committed_at).as_millis() as u64;
+        let elapsed = self.cache.host().now().since(self.committed_at).as_millis() as u64;
         let commits = self.head.commits + 1;
-        let next_compaction_age_ms = self.head.next_compaction_age_ms + passed;
+        let next_compaction_age_ms = self.head.next_compaction_age_ms + elapsed;
         let mut next = Head { applied: self.progress.applied(), commits, next_compaction_age_ms, ..self.head.clone() };
-        let now = self.mirror.host().now();
+        let now = self.cache.host().now();
         next.lease_time = self.writer.state().lease_time(self.head.sequencer, now).unwrap_or(next.lease_time);
         let is_due =
             |retention: Duration| !retention.is_zero() && Duration::from_millis(next_compaction_age_ms) >= retention;
         // Check the current retention period too. The cached one is refreshed only by `tick`, which a busy sequencer
         // skips.
-        if is_due(self.retention) && is_due(self.mirror.shared.retention()) {
+        if is_due(self.retention) && is_due(self.cache.shared.retention()) {
             probe!(Etcd, next.next_compaction > next.compacted, "an etcd keyspace is compacted by its retention");
             next.compacted = next.compacted.max(next.next_compaction);
             (next.next_compaction, next.next_compaction_age_ms) = (next.revision, 0);
@@ -147,21 +147,21 @@ impl<'a> Committer<'a> {
         assert!(next.commits > self.head.commits, "a commit is counted");
         assert!(next.revision >= self.head.revision, "the revision never falls");
         assert!((self.head.applied..=next.revision).contains(&next.applied), "the mark rises, up to the revision");
-        let rows = &self.mirror.rows;
+        let rows = &self.cache.rows;
         let next_row = Bytes::from(next.encode_to_vec());
-        let began = self.mirror.host().now();
-        let passed = began.since(self.committed_at);
+        let began = self.cache.host().now();
+        let elapsed = began.since(self.committed_at);
         writes.extend(row.clone().map(|row| (rows.log(next.revision), Edit::Put(row))));
         writes.push((rows.head(), Edit::Put(next_row.clone())));
         let unchanged = self.head_row.clone().map_or(Test::When(When::Absent), Test::Value);
         planted!(EtcdCommitOnAnyHead, let unchanged = Test::When(When::Always));
         let mut conditions = vec![(rows.head(), unchanged)];
-        if row.is_some() && self.head.is_unused() && !self.mirror.name.is_empty() {
+        if row.is_some() && self.head.is_unused() && !self.cache.name.is_empty() {
             // The first write to a keyspace and `ctl etcd give` must exclude each other, or the user would have two
             // keyspaces.
-            match self.mirror.shared.read_default_owner().await? {
+            match self.cache.shared.read_default_owner().await? {
                 None => conditions.push((default_owner_key(), Test::When(When::Absent))),
-                Some(owner) if *owner == self.mirror.name => return Err(KeyspaceMirror::replaced_error()),
+                Some(owner) if *owner == self.cache.name => return Err(KeyspaceCache::replaced_error()),
                 Some(_) => {}
             }
         }
@@ -172,14 +172,14 @@ impl<'a> Committer<'a> {
         };
         probe!(Etcd, row.is_some(), "an etcd sequencer sends a commit with revisions");
         self.swap_head(program, &next_row, space).await?;
-        let now = self.mirror.host().now();
+        let now = self.cache.host().now();
         self.writer.state().record_commit(now.since(began), now);
         // Decode the encoded row for the tail, so that the cache does not keep any request's buffer alive.
         let batch = row.map(|row| LogBatch::decode(row).expect("it was just encoded"));
-        self.mirror.update(Some(&self.head), &next, Vec::from_iter(batch.clone()));
+        self.cache.update(Some(&self.head), &next, Vec::from_iter(batch.clone()));
         self.progress.committed(&next, batch.as_deref());
         // Advance by whole milliseconds only. Otherwise, frequent commits would lose the fractions.
-        self.committed_at = self.committed_at + Duration::from_millis(passed.as_millis() as u64);
+        self.committed_at = self.committed_at + Duration::from_millis(elapsed.as_millis() as u64);
         self.head = next;
         self.head_row = Some(next_row);
         Ok(())
@@ -190,19 +190,19 @@ impl<'a> Committer<'a> {
     async fn swap_head(&self, program: Program, next_row: &Bytes, space: SpacePolicy) -> Result<(), Error> {
         let mut attempts = Attempts::default();
         for _ in 0..COMMIT_ATTEMPTS {
-            match self.mirror.storage().transact(program.clone(), space).await {
-                Ok(ran) if ran.conditions_held => return Ok(()),
+            match self.cache.storage().transact(program.clone(), space).await {
+                Ok(result) if result.conditions_held => return Ok(()),
                 Ok(_) if !attempts.may_have_happened() => {
                     probe!(Etcd, "an etcd sequencer finds that another one has taken over");
                     return Err(Cause::Deposed.into());
                 }
-                Ok(ran) => {
-                    let is_own = matches!(ran.results.as_deref(), Some([StepResult::Found(Some(head))]) if head.value == next_row);
+                Ok(result) => {
+                    let is_own = matches!(result.results.as_deref(), Some([StepResult::Found(Some(head))]) if head.value == next_row);
                     probe!(Etcd, is_own, "an etcd sequencer finds its commit whose answer was lost");
                     return if is_own { Ok(()) } else { Err(Error::UNKNOWN) };
                 }
-                Err(why) if why.may_have_happened() => attempts.record(true),
-                Err(why) if !attempts.may_have_happened() => return Err(why),
+                Err(error) if error.may_have_happened() => attempts.record(true),
+                Err(error) if !attempts.may_have_happened() => return Err(error),
                 Err(_) => break,
             }
         }

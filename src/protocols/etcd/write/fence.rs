@@ -23,7 +23,7 @@ use matrixkv_base::{
 use crate::{
     format::{Cause, Error, rows::number_value},
     host::SpacePolicy,
-    mvcc::KeyspaceMirror,
+    mvcc::KeyspaceCache,
 };
 
 /// The maximum number of rows that the applier or the trimmer writes in one transaction. A transaction is limited to
@@ -58,7 +58,7 @@ impl PendingWrites {
 
 /// Writes the applier's rows under a fencing token, which invalidates earlier transactions that may still be in flight.
 pub(super) struct FencedWriter<'a> {
-    mirror: &'a KeyspaceMirror,
+    cache: &'a KeyspaceCache,
     /// The id of the sequencer that this applier belongs to.
     sequencer_id: u64,
     /// The current fencing token. `None` if a new one is needed, because a transaction with the old one may still be in
@@ -67,8 +67,8 @@ pub(super) struct FencedWriter<'a> {
 }
 
 impl<'a> FencedWriter<'a> {
-    pub fn new(mirror: &'a KeyspaceMirror, sequencer_id: u64) -> FencedWriter<'a> {
-        FencedWriter { mirror, sequencer_id, token: None }
+    pub fn new(cache: &'a KeyspaceCache, sequencer_id: u64) -> FencedWriter<'a> {
+        FencedWriter { cache, sequencer_id, token: None }
     }
 
     /// Writes all rows of `writes`, to several shards concurrently. After an error, some of the rows may have been
@@ -78,13 +78,13 @@ impl<'a> FencedWriter<'a> {
             return Ok(());
         }
         let token = self.token().await?;
-        let fences = self.mirror.rows.lane_fences();
+        let fences = self.cache.rows.lane_fences();
         let shards = self.by_shard(writes);
         probe!(Etcd, shards.len() > 1, "an etcd applier writes several shards at once");
         let shards = Mutex::new(shards);
         let next_shard = || shards.lock().expect("no holder panics").pop();
         let this = &*self;
-        let lane = async |fence: Bytes| {
+        let run_transactions = async |fence: Bytes| {
             while let Some(transactions) = next_shard() {
                 for rows in transactions {
                     this.transact(rows, &fence, token, space).await?;
@@ -95,8 +95,8 @@ impl<'a> FencedWriter<'a> {
         // Wait for all concurrent transactions even after an error. If any of them has an unknown outcome, the fencing
         // token must be replaced.
         let failures =
-            Vec::from_iter(join_all(fences.map(lane)).await.into_iter().filter_map(Result::<(), Error>::err));
-        if failures.iter().any(|why| why.may_have_happened() || why.is(Cause::Deposed)) {
+            Vec::from_iter(join_all(fences.map(run_transactions)).await.into_iter().filter_map(Result::<(), Error>::err));
+        if failures.iter().any(|error| error.may_have_happened() || error.is(Cause::Deposed)) {
             self.token = None;
         }
         failures.into_iter().next().map_or(Ok(()), Err)
@@ -107,27 +107,27 @@ impl<'a> FencedWriter<'a> {
         if let Some(token) = self.token {
             return Ok(token);
         }
-        let token = self.mirror.host().random();
-        let rows = &self.mirror.rows;
+        let token = self.cache.host().random();
+        let rows = &self.cache.rows;
         let writes =
             rows.lane_fences().chain([rows.legacy_fence()]).map(|fence| (fence, Edit::Put(number_value(token))));
         // A delayed copy of this write is safe, because its token was never used. It only makes the then current token
         // fail and be replaced.
-        let ran = self
-            .mirror
+        let result = self
+            .cache
             .storage()
-            .transact(self.mirror.fenced_program(self.sequencer_id, writes), SpacePolicy::Reserve)
+            .transact(self.cache.fenced_program(self.sequencer_id, writes), SpacePolicy::Reserve)
             .await?;
-        if ran.conditions_held { Ok(*self.token.insert(token)) } else { Err(Cause::Deposed.into()) }
+        if result.conditions_held { Ok(*self.token.insert(token)) } else { Err(Cause::Deposed.into()) }
     }
 
     /// Groups `writes` by shard, and splits each group into transactions.
     fn by_shard(&self, writes: PendingWrites) -> Vec<Vec<Vec<(Bytes, Edit)>>> {
         let (rows, old_bytes): (Vec<_>, Vec<_>) =
             writes.rows.into_iter().map(|(key, (edit, old))| ((key, edit), old)).unzip();
-        let places = self.mirror.storage().group_by_shard(&rows);
+        let groups = self.cache.storage().group_by_shard(&rows);
         let mut rows = rows.into_iter().zip(old_bytes);
-        places.into_iter().map(|places| self.transactions(rows.by_ref().take(places.len()))).collect()
+        groups.into_iter().map(|groups| self.transactions(rows.by_ref().take(groups.len()))).collect()
     }
 
     fn transactions(&self, rows: impl IntoIterator<Item = ((Bytes, Edit), usize)>) -> Vec<Vec<(Bytes, Edit)>> {
@@ -136,7 +136,7 @@ impl<'a> FencedWriter<'a> {
         for ((key, edit), old_bytes) in rows {
             if all
                 .last()
-                .is_none_or(|last| last.len() >= TXN_KEYS_MAX.get() || bytes >= self.mirror.limits().part_bytes)
+                .is_none_or(|last| last.len() >= TXN_KEYS_MAX.get() || bytes >= self.cache.limits().part_bytes)
             {
                 all.push(Vec::new());
                 bytes = 0;
@@ -154,12 +154,12 @@ impl<'a> FencedWriter<'a> {
         token: u64,
         space: SpacePolicy,
     ) -> Result<(), Error> {
-        let mut program = self.mirror.fenced_program(self.sequencer_id, rows);
+        let mut program = self.cache.fenced_program(self.sequencer_id, rows);
         // Make the transaction conditional on the token in its own fence row. If all concurrent transactions checked
         // the single applier row, they would contend for its lock.
         program.conditions = vec![(fence.clone(), Test::Value(number_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");
-        let ran = self.mirror.storage().transact(program, space).await?;
-        if ran.conditions_held { Ok(()) } else { Err(Cause::Deposed.into()) }
+        let result = self.cache.storage().transact(program, space).await?;
+        if result.conditions_held { Ok(()) } else { Err(Cause::Deposed.into()) }
     }
 }

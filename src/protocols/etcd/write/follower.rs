@@ -16,49 +16,49 @@ const RETRY_DELAY: Duration = Duration::from_millis(160);
 /// Keeps a sequencer running on the leader of the head's shard, so that leases expire even if no client writes. Also
 /// keeps this node's cached applied revision fresh and, while there are watch streams, the log tail as well.
 pub(crate) async fn follow(writer: Arc<Writer>) {
-    let mirror = &writer.mirror;
-    let host = mirror.host();
-    let mut search = SequencerLocator::default();
+    let cache = &writer.cache;
+    let host = cache.host();
+    let mut locator = SequencerLocator::default();
     loop {
-        mirror.evict_unused_history();
-        if mirror.may_be_replaced() {
+        cache.evict_unused_history();
+        if cache.may_be_replaced() {
             // Check whether this keyspace's user has inherited the default keyspace. Caching that ends the streams on
             // this one. After an error, the next iteration retries.
-            let _ = mirror.shared.read_default_owner().await;
+            let _ = cache.shared.read_default_owner().await;
         }
-        let before = mirror.known();
-        let is_watched = mirror.subscriptions().has_listeners();
+        let before = cache.cached_head();
+        let is_watched = cache.subscriptions().has_listeners();
         let revision = before.as_ref().map_or(0, |head| head.revision);
-        let target = search.target(&writer);
+        let target = locator.target(&writer);
         let usual_target = SequencerLocator::default().target(&writer);
         // Poll faster while the sequencer moves: calls to a frozen sequencer end only when this node learns of its
         // successor.
         let is_moving = before.as_ref().is_some_and(|head| head.node != 0 && Some(head.node) != usual_target);
         let pause =
-            if is_moving { Some(RETRY_DELAY) } else { (!is_watched && !search.has_failed()).then_some(FOLLOW_TIMEOUT) };
+            if is_moving { Some(RETRY_DELAY) } else { (!is_watched && !locator.has_failed()).then_some(FOLLOW_TIMEOUT) };
         let request = async {
             if let Some(pause) = pause {
                 host.sleep(pause).await;
             }
             let command = Command::Follow(if is_watched && !is_moving { revision } else { 0 });
-            search.send(&writer, target, &command, FOLLOW_TIMEOUT * 2).await
+            locator.send(&writer, target, &command, FOLLOW_TIMEOUT * 2).await
         };
         let reply = tokio::select! {
             biased;
             reply = request => reply,
-            () = mirror.subscriptions().first_listener() => continue,
+            () = cache.subscriptions().first_listener() => continue,
             () = until_moved(&writer, usual_target) => {
-                search = SequencerLocator::default();
+                locator = SequencerLocator::default();
                 continue;
             }
         };
         let has_failed = reply.is_err();
-        let is_current = match (reply.ok().and_then(|reply| reply.head), before, mirror.known()) {
+        let is_current = match (reply.ok().and_then(|reply| reply.head), before, cache.cached_head()) {
             // The sequencer runs on this node, and has already updated the cached tail.
             (Some(head), _, Some(known)) if known == *head && head.revision > revision => true,
             (Some(head), Some(before), _) if !is_watched && head.generation == before.generation => {
                 if head.commits > before.commits {
-                    mirror.update(Some(&before), &head, Vec::new());
+                    cache.update(Some(&before), &head, Vec::new());
                 }
                 true
             }
@@ -66,8 +66,8 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
         };
         // A node that could not read the keyspace's head keeps rejecting requests until such a read succeeds, so force
         // one.
-        let must_sync = !is_current || mirror.unreachable_for() > FOLLOW_TIMEOUT;
-        if must_sync && mirror.sync().await.is_err() || has_failed {
+        let must_sync = !is_current || cache.unreachable_for() > FOLLOW_TIMEOUT;
+        if must_sync && cache.sync_head().await.is_err() || has_failed {
             host.sleep(RETRY_DELAY).await;
         }
     }

@@ -19,7 +19,7 @@ use crate::{
         grpc::decode,
         proto::{Op, RequestOp, TxnRequest},
     },
-    mvcc::KeyspaceMirror,
+    mvcc::KeyspaceCache,
 };
 
 /// The maximum size of a write that is batched. A larger write gains nothing from batching, and is sent alone.
@@ -66,34 +66,34 @@ pub(crate) async fn send(
     command: &Command,
     timeout: Duration,
 ) -> Result<Reply, Error> {
-    let mirror = &writer.mirror;
+    let cache = &writer.cache;
     // Do not batch a late retry: it has little time left, and the batch uses the shortest timeout of its writes.
-    let Some(write) = encode_if_batchable(command).filter(|_| timeout > mirror.limits().request_timeout * 9 / 10)
+    let Some(write) = encode_if_batchable(command).filter(|_| timeout > cache.limits().request_timeout * 9 / 10)
     else {
-        return Box::pin(call(mirror, node, command.clone(), timeout)).await;
+        return Box::pin(call(cache, node, command.clone(), timeout)).await;
     };
     let (reply, replied) = oneshot::channel();
-    if writer.outbox.push(node, timeout, write, reply, mirror.limits().part_bytes) {
-        mirror.host().spawn("forward etcd writes", Box::pin(send_oldest_batch(writer.clone())));
+    if writer.outbox.push(node, timeout, write, reply, cache.limits().part_bytes) {
+        cache.host().spawn("forward etcd writes", Box::pin(send_oldest_batch(writer.clone())));
     }
     replied.await.unwrap_or(Err(Error::UNKNOWN))
 }
 
 /// Sends `command` to `node`, and gives up soon after another node has taken over the sequencer. A frozen node neither
 /// responds nor closes its connections, so the call would otherwise hang until its timeout.
-async fn call(mirror: &KeyspaceMirror, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
-    let host = mirror.host();
-    let sequencer = mirror.known().map(|head| head.sequencer);
+async fn call(cache: &KeyspaceCache, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
+    let host = cache.host();
+    let sequencer = cache.cached_head().map(|head| head.sequencer);
     let replaced = async {
         loop {
             host.sleep(MOVE_CHECK_INTERVAL).await;
-            if mirror.known().is_some_and(|head| Some(head.sequencer) != sequencer && head.node != node) {
+            if cache.cached_head().is_some_and(|head| Some(head.sequencer) != sequencer && head.node != node) {
                 // Wait a little longer: after an orderly handover, the old sequencer's response is still on its way.
                 return host.sleep(host.scale_timeout(MOVE_CHECK_INTERVAL)).await;
             }
         }
     };
-    match select(pin!(mirror.call(node, command, timeout)), pin!(replaced)).await {
+    match select(pin!(cache.call(node, command, timeout)), pin!(replaced)).await {
         Either::Left((outcome, _)) => outcome,
         Either::Right(_) => Err(Error::UNKNOWN),
     }
@@ -101,16 +101,16 @@ async fn call(mirror: &KeyspaceMirror, node: u64, command: Command, timeout: Dur
 
 /// Sends the oldest batch in the outbox, and passes each result to its caller.
 async fn send_oldest_batch(writer: Arc<Writer>) {
-    let mirror = &writer.mirror;
-    mirror.host().yield_now().await;
+    let cache = &writer.cache;
+    cache.host().yield_now().await;
     buggify!(Etcd, "etcd-forwarding-late");
     let ForwardBatch { node, timeout, writes: encoded, replies, .. } = writer.outbox.take_oldest();
     probe!(Etcd, encoded.len() > 1, "several etcd writes go to the sequencer in one call");
-    let mut outcomes = call(mirror, node, Command::Writes(Writes { encoded }), timeout).await;
-    for (place, reply) in replies.into_iter().enumerate() {
+    let mut outcomes = call(cache, node, Command::Writes(Writes { encoded }), timeout).await;
+    for (index, reply) in replies.into_iter().enumerate() {
         let outcome = match &mut outcomes {
-            Ok(all) => all.outcomes.get_mut(place).map(mem::take).map_or(Err(Error::UNKNOWN), Reply::decode_outcome),
-            Err(why) => Err(why.clone()),
+            Ok(all) => all.outcomes.get_mut(index).map(mem::take).map_or(Err(Error::UNKNOWN), Reply::decode_outcome),
+            Err(error) => Err(error.clone()),
         };
         // Ignore the error: the caller may have stopped waiting.
         let _ = reply.send(outcome);
@@ -120,8 +120,8 @@ async fn send_oldest_batch(writer: Arc<Writer>) {
 /// Submits a forwarded batch of writes to the sequencer on this node, and collects their results.
 pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: Duration) -> Result<Reply, Error> {
     let writes = writes.into_iter().map(decode).collect::<Result<Vec<ForwardedWrite>, _>>()?;
-    let mirror = &writer.mirror;
-    let deadline = mirror.host().now() + timeout;
+    let cache = &writer.cache;
+    let deadline = cache.host().now() + timeout;
     let submit = |ForwardedWrite { txn, is_put }| {
         let (command, (reply, replied)) =
             (if is_put { Command::Put(txn) } else { Command::Txn(txn) }, oneshot::channel());
@@ -136,7 +136,7 @@ pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: D
             let outcome = replied.await.unwrap_or(Err(Error::UNKNOWN));
             let is_read = outcome.as_ref().is_ok_and(is_read_only_reply);
             let mut outcome = Reply::encode_outcome(outcome);
-            if is_read && bytes > 0 && bytes + outcome.len() > mirror.limits().part_bytes {
+            if is_read && bytes > 0 && bytes + outcome.len() > cache.limits().part_bytes {
                 probe!(Etcd, "the answer to a forwarded etcd transaction finds no room, so it is sent again");
                 outcome = Reply::encode_outcome(Err(Cause::Busy.into()));
             }
@@ -145,7 +145,7 @@ pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: D
         }
     };
     // Writes that have no result by the timeout may still be applied. Their callers get an unknown outcome.
-    mirror.host().with_timeout(timeout, gather).await;
+    cache.host().with_timeout(timeout, gather).await;
     Ok(Reply { outcomes, ..Reply::default() })
 }
 

@@ -18,7 +18,7 @@ use crate::{
         call::{Command, Reply},
         rows::Head,
     },
-    mvcc::KeyspaceMirror,
+    mvcc::KeyspaceCache,
 };
 
 /// How long a new sequencer waits for a response from the node of the sequencer that it replaces. A failover from an
@@ -42,8 +42,8 @@ pub(super) async fn request_resignation(
     head: &Head,
     began: Instant,
 ) -> Result<BTreeMap<i64, Duration>, Error> {
-    let mirror = &writer.mirror;
-    let host = mirror.host();
+    let cache = &writer.cache;
+    let host = cache.host();
     if head.node == host.identity().1 {
         return Ok(writer.resign(head.sequencer));
     }
@@ -52,18 +52,18 @@ pub(super) async fn request_resignation(
     }
     // Require proof that this node has led the head's shard since the takeover began. A node with a hung disk still
     // believes that it is the leader, and would keep taking the sequencer back.
-    if !host.has_led_since(&mirror.rows.head(), began) {
+    if !host.has_led_since(&cache.rows.head(), began) {
         return Err(Cause::NoLeader.into());
     }
     buggify!(Etcd, "etcd-resignation-lost", return Ok(BTreeMap::new()));
-    match mirror.call(head.node, Command::Resign(head.sequencer), host.scale_timeout(RESPONSE_TIMEOUT)).await {
+    match cache.call(head.node, Command::Resign(head.sequencer), host.scale_timeout(RESPONSE_TIMEOUT)).await {
         Ok(Reply { leases, remaining_millis, .. }) => {
             probe!(Etcd, !leases.is_empty(), "an etcd sequencer hands the timers of its leases over");
             Ok(leases.into_iter().zip(remaining_millis.into_iter().map(Duration::from_millis)).collect())
         }
-        Err(why) if why.is(Cause::Busy) => {
+        Err(error) if error.is(Cause::Busy) => {
             probe!(Etcd, "an etcd sequencer is too busy to resign");
-            Err(why)
+            Err(error)
         }
         Err(_) => {
             probe!(Etcd, "an etcd sequencer is replaced by a failover");
@@ -73,52 +73,52 @@ pub(super) async fn request_resignation(
 }
 
 /// Stops acknowledging keep-alives on this node, and returns the reply to [`Command::Resign`].
-pub(super) fn resign(writer: &Writer, name: u64) -> Reply {
-    let remaining = writer.resign(name);
-    let (leases, remaining_millis) = remaining.into_iter().map(|(id, left)| (id, left.as_millis() as u64 + 1)).unzip();
+pub(super) fn resign(writer: &Writer, sequencer_id: u64) -> Reply {
+    let remaining = writer.resign(sequencer_id);
+    let (leases, remaining_millis) = remaining.into_iter().map(|(id, time)| (id, time.as_millis() as u64 + 1)).unzip();
     Reply { leases, remaining_millis, ..Reply::default() }
 }
 
 /// Replies to a [`Command::Resign`] that the sequencer has not handled within [`ROUND_TIMEOUT`]. Fails with
 /// [`Cause::Busy`] if the sequencer is still making progress, and otherwise makes it resign.
-pub(super) fn resign_if_stalled(writer: &Writer, name: u64) -> Result<Reply, Error> {
+pub(super) fn resign_if_stalled(writer: &Writer, sequencer_id: u64) -> Result<Reply, Error> {
     let host = writer.host();
     let timeout = host.scale_timeout(STALL_TIMEOUT);
     let now = host.now();
     let state = writer.state();
-    if state.is_active(name) && !state.is_stalled(timeout, now) {
+    if state.is_active(sequencer_id) && !state.is_stalled(timeout, now) {
         return Err(Cause::Busy.into());
     }
-    probe!(Etcd, state.is_active(name), "a stalled etcd sequencer gives its round up for a successor");
+    probe!(Etcd, state.is_active(sequencer_id), "a stalled etcd sequencer gives its round up for a successor");
     drop(state);
-    Ok(resign(writer, name))
+    Ok(resign(writer, sequencer_id))
 }
 
 /// Returns the node that should run the sequencer, unless that is this node.
-fn successor(mirror: &KeyspaceMirror) -> Option<u64> {
-    let host = mirror.host();
-    host.leader_of(&mirror.rows.head(), 0).filter(|leader| *leader != host.identity().1)
+fn successor(cache: &KeyspaceCache) -> Option<u64> {
+    let host = cache.host();
+    host.leader_of(&cache.rows.head(), 0).filter(|leader| *leader != host.identity().1)
 }
 
 /// Asks `node` to start a sequencer, which it does if it leads the shard of the head.
-async fn request_takeover(mirror: &KeyspaceMirror, node: u64) {
+async fn request_takeover(cache: &KeyspaceCache, node: u64) {
     // Ignore the result: the caller reads the head to see whether the sequencer has moved.
-    let _ = mirror.call(node, Command::Follow(0), mirror.host().scale_timeout(RESPONSE_TIMEOUT)).await;
+    let _ = cache.call(node, Command::Follow(0), cache.host().scale_timeout(RESPONSE_TIMEOUT)).await;
 }
 
 /// Hands over the sequencer of a stopping node, and waits until the head specifies another node. Waiting is necessary
 /// because this node may not know the new leader yet, and because it must still send its reply to the successor.
 pub(crate) async fn hand_over(writer: &Writer) {
-    let mirror = &writer.mirror;
-    let host = mirror.host();
-    let began = mirror.host().now();
+    let cache = &writer.cache;
+    let host = cache.host();
+    let began = cache.host().now();
     let is_alone = host.nodes().len() < 2;
     while !is_alone && (writer.state().is_in_round() || host.now().since(began) < HANDOVER_TIMEOUT) {
-        if let Some(node) = successor(mirror) {
+        if let Some(node) = successor(cache) {
             probe!(Etcd, "a stopping node hands an etcd sequencer over");
-            request_takeover(mirror, node).await;
+            request_takeover(cache, node).await;
         }
-        if let Some(Ok(head)) = host.with_timeout(HANDOVER_TIMEOUT, mirror.sync()).await
+        if let Some(Ok(head)) = host.with_timeout(HANDOVER_TIMEOUT, cache.sync_head()).await
             && head.node != host.identity().1
         {
             return;

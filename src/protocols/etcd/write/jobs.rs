@@ -48,22 +48,22 @@ impl Jobs {
         self.batch.drain(first..).rev().for_each(|job| self.queue.push_front(job));
     }
 
-    /// Fails all jobs, because the sequencer has exited with the error `why`.
-    pub fn fail(self, why: Error) {
+    /// Fails all jobs, because the sequencer has exited with the error `error`.
+    pub fn fail(self, error: Error) {
         // A job that was not part of a commit certainly had no effect, so its caller may retry.
-        let not_done = if why.may_have_happened() { Cause::Deposed.into() } else { why };
-        let of_batch = if self.is_commit_sent { Error::UNKNOWN } else { not_done.clone() };
-        self.batch.into_iter().for_each(|job| job.respond(Err(of_batch.clone())));
+        let not_done = if error.may_have_happened() { Cause::Deposed.into() } else { error };
+        let batch_error = if self.is_commit_sent { Error::UNKNOWN } else { not_done.clone() };
+        self.batch.into_iter().for_each(|job| job.respond(Err(batch_error.clone())));
         self.queue.into_iter().for_each(|job| job.respond(Err(not_done.clone())));
     }
 }
 
-/// Removes and returns a request that tells the sequencer with the id `name` to resign, if its sender is still waiting.
+/// Removes and returns a request that tells the sequencer with the id `sequencer_id` to resign, if its sender is still waiting.
 /// Any other requests to resign that are queued before it are rejected.
-pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, name: u64) -> Option<Job> {
-    while let Some(place) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {
-        let job = jobs.remove(place).expect("it was found");
-        if job.command == Command::Resign(name) && !job.reply.is_closed() {
+pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, sequencer_id: u64) -> Option<Job> {
+    while let Some(index) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {
+        let job = jobs.remove(index).expect("it was found");
+        if job.command == Command::Resign(sequencer_id) && !job.reply.is_closed() {
             return Some(job);
         }
         job.respond(Err(Cause::Busy.into()));
@@ -73,31 +73,31 @@ pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, name: u64) -> Option
 
 /// Removes the next batch of runnable jobs from `jobs`. Writes stay queued while the applier lags, and jobs that are
 /// past their deadline are failed.
-pub(crate) fn take_batch(jobs: &mut VecDeque<Job>, room: WriteCapacity, now: Instant) -> VecDeque<Job> {
+pub(crate) fn take_batch(jobs: &mut VecDeque<Job>, capacity: WriteCapacity, now: Instant) -> VecDeque<Job> {
     let mut batch = VecDeque::new();
-    let mut held = Vec::new();
+    let mut deferred = Vec::new();
     while batch.len() < COMMANDS_MAX
         && let Some(job) = jobs.pop_front()
     {
         if job.deadline <= now || job.reply.is_closed() {
             job.respond(Err(Error::unavailable("the writes of this keyspace are too far behind")));
-        } else if room == WriteCapacity::DiskFull && job.command.needs_space() {
+        } else if capacity == WriteCapacity::DiskFull && job.command.needs_space() {
             job.respond(Err(Cause::NoSpace.into()));
-        } else if room == WriteCapacity::DiskFull && job.command.only_deletes() {
+        } else if capacity == WriteCapacity::DiskFull && job.command.only_deletes() {
             // Run a deletion alone, so that its rejection cannot also fail a compaction in the same batch.
             if batch.is_empty() {
                 batch.push_back(job)
             } else {
-                held.push(job)
+                deferred.push(job)
             }
             break;
-        } else if room == WriteCapacity::ApplierBehind && job.command.may_append_events() {
+        } else if capacity == WriteCapacity::ApplierBehind && job.command.may_append_events() {
             probe!(Etcd, "an etcd write waits for the applier");
-            held.push(job);
+            deferred.push(job);
         } else {
             batch.push_back(job);
         }
     }
-    held.into_iter().rev().for_each(|job| jobs.push_front(job));
+    deferred.into_iter().rev().for_each(|job| jobs.push_front(job));
     batch
 }

@@ -77,9 +77,9 @@ pub(super) enum TimerRestart {
     /// The timer was restarted with the given TTL. The TTL is zero if the lease does not exist.
     Done(i64),
     /// The keep-alive must wait, because the sequencer's pending commit may grant, revoke or checkpoint the lease.
-    Changing,
+    CommitPending,
     /// The checkpoint in the given lease row must be cleared first.
-    Blocked(LeaseRow),
+    HasCheckpoint(LeaseRow),
 }
 
 /// The timers of all committed leases of a keyspace.
@@ -88,7 +88,7 @@ pub(crate) struct Leases {
     by_id: BTreeMap<i64, Lease>,
     by_deadline: BTreeSet<(Instant, i64)>,
     /// The leases in the state [`CheckpointState::Due`], ordered by the time at which their checkpoint is due.
-    by_due: BTreeSet<(Instant, i64)>,
+    by_checkpoint_time: BTreeSet<(Instant, i64)>,
     /// The number of leases that have a checkpoint.
     checkpoints: usize,
     /// The leases that the sequencer's pending commit may grant, revoke or checkpoint. Their keep-alives wait for its
@@ -144,19 +144,19 @@ impl Leases {
         self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended: false, checkpoint_state });
     }
 
-    /// Starts the timer of a lease that a new sequencer has loaded. Any checkpoint in `row` must be valid. `left` is
+    /// Starts the timer of a lease that a new sequencer has loaded. Any checkpoint in `row` must be valid. `remaining` is
     /// the remaining time that the previous sequencer handed over, or `None` after a failover.
-    pub fn start(&mut self, row: LeaseRow, left: Option<Duration>, now: Instant) {
+    pub fn start(&mut self, row: LeaseRow, remaining: Option<Duration>, now: Instant) {
         let by_checkpoint = row
             .checkpoint
             .zip(self.clock)
             .map(|(checkpoint, clock)| clock.remaining(checkpoint, now).min(seconds(row.ttl)));
-        let deadline = now + left.or(by_checkpoint).unwrap_or(seconds(row.ttl));
+        let deadline = now + remaining.or(by_checkpoint).unwrap_or(seconds(row.ttl));
         // After a failover, store the expiry time in a checkpoint immediately. Each failover resets a lease without one
         // to its full TTL, so frequent failovers would keep it alive forever.
         let checkpoint_state = match row.checkpoint {
             Some(checkpoint) => CheckpointState::Written(checkpoint),
-            None if left.is_none() && self.clock.is_some() => CheckpointState::Due(now),
+            None if remaining.is_none() && self.clock.is_some() => CheckpointState::Due(now),
             None => self.checkpoint_state_for(row.ttl, now),
         };
         self.insert(row.id, Lease { ttl: row.ttl, deadline, was_extended: false, checkpoint_state });
@@ -176,7 +176,7 @@ impl Leases {
         self.by_deadline.insert((lease.deadline, id));
         match lease.checkpoint_state {
             CheckpointState::NotNeeded => {}
-            CheckpointState::Due(time) => drop(self.by_due.insert((time, id))),
+            CheckpointState::Due(time) => drop(self.by_checkpoint_time.insert((time, id))),
             CheckpointState::Written(_) => self.checkpoints += 1,
         }
         invariant!(self.by_deadline.len() == self.by_id.len(), "a lease has two timers");
@@ -187,7 +187,7 @@ impl Leases {
         self.by_deadline.remove(&(lease.deadline, id));
         match lease.checkpoint_state {
             CheckpointState::NotNeeded => {}
-            CheckpointState::Due(time) => drop(self.by_due.remove(&(time, id))),
+            CheckpointState::Due(time) => drop(self.by_checkpoint_time.remove(&(time, id))),
             CheckpointState::Written(_) => self.checkpoints -= 1,
         }
     }
@@ -198,7 +198,7 @@ impl Leases {
         let restart = match self.get(id) {
             None => TimerRestart::Done(0),
             Some(Lease { ttl, checkpoint_state: CheckpointState::Written(checkpoint), .. }) => {
-                TimerRestart::Blocked(LeaseRow { id, ttl, checkpoint: Some(checkpoint) })
+                TimerRestart::HasCheckpoint(LeaseRow { id, ttl, checkpoint: Some(checkpoint) })
             }
             Some(Lease { ttl, .. }) => {
                 let checkpoint_state =
@@ -207,7 +207,7 @@ impl Leases {
                 TimerRestart::Done(ttl)
             }
         };
-        if self.changing.contains(&id) { TimerRestart::Changing } else { restart }
+        if self.changing.contains(&id) { TimerRestart::CommitPending } else { restart }
     }
 
     /// Records that a keep-alive could have been acknowledged at `now`, and extends the leases if this ends an outage.
@@ -224,7 +224,7 @@ impl Leases {
             clock.since = clock.since + lost;
         }
         for lease in self.by_id.values_mut() {
-            let least = match (lease.checkpoint_state, self.clock) {
+            let remaining_min = match (lease.checkpoint_state, self.clock) {
                 _ if lease.was_extended => None,
                 (CheckpointState::NotNeeded, _) => Some(seconds(lease.ttl)),
                 (CheckpointState::Written(checkpoint), Some(clock)) => {
@@ -233,9 +233,9 @@ impl Leases {
                 _ => Some(grace_period()),
             };
             lease.deadline = lease.deadline + lost;
-            if let Some(least) = least {
+            if let Some(remaining_min) = remaining_min {
                 // Cap the remaining time at the TTL, because the lease may have been renewed during the outage.
-                lease.deadline = lease.deadline.clamp(now + least.min(seconds(lease.ttl)), now + seconds(lease.ttl));
+                lease.deadline = lease.deadline.clamp(now + remaining_min.min(seconds(lease.ttl)), now + seconds(lease.ttl));
             }
             lease.was_extended = true;
         }
@@ -258,7 +258,7 @@ impl Leases {
     }
 
     pub fn is_checkpoint_due(&self, now: Instant) -> bool {
-        self.by_due.first().is_some_and(|(due, _)| *due <= now)
+        self.by_checkpoint_time.first().is_some_and(|(due, _)| *due <= now)
     }
 
     /// Creates up to `count_max` checkpoints that are due, marks their leases as [changing](Self::changing), and
@@ -270,7 +270,7 @@ impl Leases {
         rollbacks: impl Fn(i64) -> u64,
     ) -> Vec<LeaseRow> {
         let Some(clock) = self.clock else { return Vec::new() };
-        let due = self.by_due.iter().take_while(|(due, _)| *due <= now).take(count_max);
+        let due = self.by_checkpoint_time.iter().take_while(|(due, _)| *due <= now).take(count_max);
         let mut rows = Vec::new();
         for id in Vec::from_iter(due.map(|(_, id)| *id)) {
             let lease = self.by_id[&id];
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn no_lease_expires_in_an_outage_and_only_the_first_outage_renews() {
+    fn no_lease_expires_in_an_outage_and_only_the_first_outage_resets_its_ttl() {
         let mut leases = Leases::new(None, at(0));
         leases.start(short_lease(7), None, at(0));
         assert!(leases.take_expired(at(5000), 9).is_empty());
@@ -383,6 +383,6 @@ mod tests {
         leases.start(short_lease(8), None, at(0));
         assert_eq!(leases.take_expired(at(100), 9), [7]);
         let restarts = [7, 8, 9].map(|id| leases.renew(id, at(200)));
-        assert!(matches!(restarts, [TimerRestart::Changing, TimerRestart::Done(2), TimerRestart::Done(0)]));
+        assert!(matches!(restarts, [TimerRestart::CommitPending, TimerRestart::Done(2), TimerRestart::Done(0)]));
     }
 }

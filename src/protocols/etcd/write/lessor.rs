@@ -26,7 +26,7 @@ use crate::{
         rows::{Head, LeaseRow, lease_value},
     },
     host::{PAGE_ROWS, Scan, SpacePolicy},
-    mvcc::KeyspaceMirror,
+    mvcc::KeyspaceCache,
 };
 
 /// The interval at which the sequencer reads the head in order to detect outages.
@@ -34,32 +34,32 @@ const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Returns the id and the time of the lease clock with which a new sequencer continues after `head`. Both are zero if
 /// lease checkpoints are disabled.
-pub(super) fn initial_lease_clock(mirror: &KeyspaceMirror, head: &Head) -> (u64, u64) {
-    if !mirror.limits().lease_checkpoints {
+pub(super) fn initial_lease_clock(cache: &KeyspaceCache, head: &Head) -> (u64, u64) {
+    if !cache.limits().lease_checkpoints {
         return (0, 0);
     }
-    if head.lease_clock == 0 { (mirror.host().random(), 0) } else { (head.lease_clock, head.lease_time) }
+    if head.lease_clock == 0 { (cache.host().random(), 0) } else { (head.lease_clock, head.lease_time) }
 }
 
 /// Returns the current value of [`crate::format::rows::LeaseCheckpoint::rollbacks`] for the lease `id`, or `None` if a
 /// shard's route is unknown.
-pub(super) fn rollback_count(mirror: &KeyspaceMirror, id: i64) -> Option<u64> {
-    let host = mirror.host();
-    let recoveries = host.recovery_count(&mirror.rows.head())? + host.recovery_count(&mirror.rows.lease(id))?;
+pub(super) fn rollback_count(cache: &KeyspaceCache, id: i64) -> Option<u64> {
+    let host = cache.host();
+    let recoveries = host.recovery_count(&cache.rows.head())? + host.recovery_count(&cache.rows.lease(id))?;
     Some(host.restore_number().wrapping_add(recoveries))
 }
 
 /// Loads the leases for the new sequencer of `head`. Each lease gets its full TTL, unless it has a valid checkpoint or
 /// the predecessor has handed over its time in `remaining`.
 pub(super) async fn load_leases(
-    mirror: &KeyspaceMirror,
+    cache: &KeyspaceCache,
     head: &Head,
     remaining: BTreeMap<i64, Duration>,
 ) -> Result<Leases, Error> {
-    let mut range = mirror.rows.leases();
+    let mut range = cache.rows.leases();
     let mut granted = Vec::new();
     loop {
-        let page = mirror.storage().scan(Scan::values(range.clone(), PAGE_ROWS.get(), mirror.limits().part_bytes));
+        let page = cache.storage().scan(Scan::values(range.clone(), PAGE_ROWS.get(), cache.limits().part_bytes));
         let (rows, next) = page.await?;
         for (_, row) in rows {
             granted.push(LeaseRow::decode(row).map_err(|_| Error::corrupt("the row of a lease is malformed"))?);
@@ -67,7 +67,7 @@ pub(super) async fn load_leases(
         let Some(next) = next else { break };
         range.start = next.into();
     }
-    let now = mirror.host().now();
+    let now = cache.host().now();
     let clock =
         (head.lease_clock != 0).then_some(LeaseClock { id: head.lease_clock, time: head.lease_time, since: now });
     let mut leases = Leases::new(clock, now);
@@ -78,13 +78,13 @@ pub(super) async fn load_leases(
             // Fail if the rollback count is unknown, rather than treat the checkpoint as void. Keep-alives do not clear
             // a void checkpoint, so a later sequencer that found it valid would expire the lease early.
             let rollbacks =
-                rollback_count(mirror, id).ok_or_else(|| Error::unavailable("the shard of a lease is not known"))?;
+                rollback_count(cache, id).ok_or_else(|| Error::unavailable("the shard of a lease is not known"))?;
             row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
         }
-        let left = remaining.get(&id).copied();
-        probe!(Etcd, left.is_none() && row.checkpoint.is_some(), "an etcd lease goes on from its checkpoint");
-        planted!(EtcdExpireAtTakeover, let left = Some(Duration::ZERO));
-        leases.start(row, left, now);
+        let handed_over = remaining.get(&id).copied();
+        probe!(Etcd, handed_over.is_none() && row.checkpoint.is_some(), "an etcd lease goes on from its checkpoint");
+        planted!(EtcdExpireAtTakeover, let handed_over = Some(Duration::ZERO));
+        leases.start(row, handed_over, now);
     }
     Ok(leases)
 }
@@ -97,7 +97,7 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
         let renewal = writer.state().renew(id, now);
         match renewal {
             Renewal::NoSequencer => return Err(Cause::NoLeader.into()),
-            Renewal::Undecided => {
+            Renewal::MustWait => {
                 probe!(
                     Etcd,
                     writer.state().is_in_round(),
@@ -105,9 +105,9 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
                 );
                 changed.await;
             }
-            Renewal::Blocked(row) => clear_checkpoint(writer, row).await?,
-            Renewal::Decided { sequencer, ttl } => {
-                let head = writer.mirror.sync().await?;
+            Renewal::HasCheckpoint(row) => clear_checkpoint(writer, row).await?,
+            Renewal::Renewed { sequencer, ttl } => {
+                let head = writer.cache.sync_head().await?;
                 planted!(EtcdConfirmAfterTakeover, let sequencer = head.sequencer);
                 if head.sequencer != sequencer {
                     return Err(Cause::Deposed.into());
@@ -122,13 +122,13 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
 /// write bypasses the sequencer's commits and is harmless if delayed.
 async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
     probe!(Etcd, "an etcd keep-alive clears the checkpoint of its lease");
-    let key = writer.mirror.rows.lease(row.id);
+    let key = writer.cache.rows.lease(row.id);
     let program = Program {
         conditions: vec![(key.clone(), Test::Value(row.encode_to_vec().into()))],
         then: vec![Step::Write(key, Edit::Put(lease_value(row.id, row.ttl)), Ttl::Forever)],
         otherwise: Vec::new(),
     };
-    writer.mirror.storage().transact(program, SpacePolicy::Reserve).await?;
+    writer.cache.storage().transact(program, SpacePolicy::Reserve).await?;
     let now = writer.host().now();
     let mut state = writer.state();
     state.leases.forget_checkpoint(row, now);
@@ -155,14 +155,14 @@ pub(super) async fn watch_for_outages(writer: &Writer, sequencer: u64) -> Infall
 
 /// Returns whether the holder of the next lease to expire could renew it right now.
 async fn can_ack_keep_alive(writer: &Writer, sequencer: u64) -> bool {
-    let mirror = &writer.mirror;
+    let cache = &writer.cache;
     let blocked = writer.state().leases.next_with_checkpoint();
     // If that lease has a checkpoint, its keep-alive must write the lease row, which may be in a different shard than
     // the head.
     let read_row = async {
         let Some(id) = blocked else { return true };
-        mirror.storage().get(mirror.rows.lease(id)).await.is_ok()
+        cache.storage().get(cache.rows.lease(id)).await.is_ok()
     };
-    let (head, has_row) = tokio::join!(mirror.sync(), read_row);
+    let (head, has_row) = tokio::join!(cache.sync_head(), read_row);
     has_row && head.is_ok_and(|head| head.sequencer == sequencer)
 }

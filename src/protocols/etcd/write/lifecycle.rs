@@ -28,7 +28,7 @@ const DISK_FULL_BACKOFF: Duration = Duration::from_millis(300);
 enum Phase {
     /// No sequencer runs on this node.
     #[default]
-    Vacant,
+    NotRunning,
     /// The sequencer is deposing its predecessor, writing its id to the head, and loading the leases.
     TakingOver,
     /// The sequencer is waiting for jobs.
@@ -56,12 +56,12 @@ pub(super) enum Renewal {
     NoSequencer,
     /// The keep-alive must wait, because the leases are not loaded yet or the sequencer's pending commit may grant or
     /// revoke this lease.
-    Undecided,
+    MustWait,
     /// The checkpoint in the given lease row must be cleared first.
-    Blocked(LeaseRow),
+    HasCheckpoint(LeaseRow),
     /// The keep-alive may be acknowledged if the head still has the id `sequencer`. `ttl` is zero if the lease does not
     /// exist.
-    Decided {
+    Renewed {
         sequencer: u64,
         ttl: i64,
     },
@@ -80,11 +80,11 @@ pub(super) struct SequencerState {
     /// The moving average of the commit latency.
     commit_time: Duration,
     /// The time until which the disks are assumed to be full.
-    full_until: Instant,
+    disk_full_until: Instant,
     /// Whether the applier's last pass failed because the disk is full.
     applier_lacks_space: bool,
     /// The number of log bytes that deletions have written to the disk reserve since the last compaction.
-    reserve_used: usize,
+    disk_reserve_used: usize,
 }
 
 impl SequencerState {
@@ -97,7 +97,7 @@ impl SequencerState {
     }
 
     pub fn has_sequencer(&self) -> bool {
-        self.phase != Phase::Vacant
+        self.phase != Phase::NotRunning
     }
 
     pub fn is_in_round(&self) -> bool {
@@ -115,11 +115,11 @@ impl SequencerState {
 
     /// Begins a takeover if no sequencer is running. Returns whether the caller must spawn the sequencer's task.
     pub fn try_start(&mut self) -> bool {
-        let is_vacant = !self.has_sequencer();
-        if is_vacant {
+        let may_start = !self.has_sequencer();
+        if may_start {
             self.phase = Phase::TakingOver;
         }
-        is_vacant
+        may_start
     }
 
     /// Completes the takeover. The id `sequencer_id` must already be committed to the head, and `leases` must have been
@@ -146,9 +146,9 @@ impl SequencerState {
         self.last_progress = now;
     }
 
-    /// Records a successful commit with the latency `took`.
-    pub fn record_commit(&mut self, took: Duration, now: Instant) {
-        self.commit_time = (self.commit_time * (COMMIT_TIME_SMOOTHING - 1) + took) / COMMIT_TIME_SMOOTHING;
+    /// Records a successful commit with the latency `latency`.
+    pub fn record_commit(&mut self, latency: Duration, now: Instant) {
+        self.commit_time = (self.commit_time * (COMMIT_TIME_SMOOTHING - 1) + latency) / COMMIT_TIME_SMOOTHING;
         self.last_progress = now;
     }
 
@@ -190,19 +190,19 @@ impl SequencerState {
     /// Tries to restart the timer of the lease `id`.
     pub fn renew(&mut self, id: i64, now: Instant) -> Renewal {
         match self.phase {
-            Phase::Vacant => Renewal::NoSequencer,
-            Phase::TakingOver | Phase::Resigned => Renewal::Undecided,
+            Phase::NotRunning => Renewal::NoSequencer,
+            Phase::TakingOver | Phase::Resigned => Renewal::MustWait,
             Phase::Idle | Phase::InRound => match self.leases.renew(id, now) {
-                TimerRestart::Done(ttl) => Renewal::Decided { sequencer: self.sequencer_id, ttl },
-                TimerRestart::Changing => Renewal::Undecided,
-                TimerRestart::Blocked(row) => Renewal::Blocked(row),
+                TimerRestart::Done(ttl) => Renewal::Renewed { sequencer: self.sequencer_id, ttl },
+                TimerRestart::CommitPending => Renewal::MustWait,
+                TimerRestart::HasCheckpoint(row) => Renewal::HasCheckpoint(row),
             },
         }
     }
 
     /// Returns whether the keyspace currently accepts writes. `is_behind` is whether the applier lags too far behind.
     pub fn write_capacity(&self, is_behind: bool, now: Instant) -> WriteCapacity {
-        if now < self.full_until || self.applier_lacks_space {
+        if now < self.disk_full_until || self.applier_lacks_space {
             WriteCapacity::DiskFull
         } else if is_behind {
             WriteCapacity::ApplierBehind
@@ -213,7 +213,7 @@ impl SequencerState {
 
     /// Records that a commit has failed because the disk is full.
     pub fn record_full_disk(&mut self, now: Instant) {
-        self.full_until = now + DISK_FULL_BACKOFF;
+        self.disk_full_until = now + DISK_FULL_BACKOFF;
     }
 
     pub fn set_applier_lacks_space(&mut self, lacks_space: bool) {
@@ -222,17 +222,17 @@ impl SequencerState {
 
     /// Charges a deletion of `bytes` to the reserve of a full disk. Returns false if the total would exceed
     /// `bytes_max`.
-    pub fn take_reserve(&mut self, bytes: usize, bytes_max: usize) -> bool {
-        let fits = self.reserve_used + bytes <= bytes_max;
+    pub fn charge_disk_reserve(&mut self, bytes: usize, bytes_max: usize) -> bool {
+        let fits = self.disk_reserve_used + bytes <= bytes_max;
         if fits {
-            self.reserve_used += bytes;
+            self.disk_reserve_used += bytes;
         }
         fits
     }
 
     /// Resets the usage of the disk reserve, after a compaction or once the disks have free space again.
-    pub fn release_reserve(&mut self) {
-        self.reserve_used = 0;
+    pub fn reset_disk_reserve_usage(&mut self) {
+        self.disk_reserve_used = 0;
     }
 }
 
@@ -248,7 +248,7 @@ mod tests {
     fn active_sequencer() -> SequencerState {
         let mut state = SequencerState::default();
         assert!(state.try_start() && !state.try_start());
-        assert_eq!(state.renew(7, at(0)), Renewal::Undecided);
+        assert_eq!(state.renew(7, at(0)), Renewal::MustWait);
         let mut leases = Leases::new(None, at(0));
         leases.start(LeaseRow { id: 7, ttl: 10, checkpoint: None }, None, at(0));
         state.activate(5, leases, at(0));
@@ -258,9 +258,9 @@ mod tests {
     #[test]
     fn a_sequencer_that_has_resigned_renews_no_lease() {
         let mut state = active_sequencer();
-        assert_eq!(state.renew(7, at(500)), Renewal::Decided { sequencer: 5, ttl: 10 });
+        assert_eq!(state.renew(7, at(500)), Renewal::Renewed { sequencer: 5, ttl: 10 });
         assert_eq!(state.resign(5, at(1000)), [(7, Duration::from_millis(9500))].into());
-        assert!(!matches!(state.renew(7, at(1001)), Renewal::Decided { .. }));
+        assert!(!matches!(state.renew(7, at(1001)), Renewal::Renewed { .. }));
     }
 
     #[test]
@@ -283,6 +283,6 @@ mod tests {
         );
         state.set_applier_lacks_space(true);
         assert_eq!(state.write_capacity(false, at(300)), WriteCapacity::DiskFull);
-        assert_eq!([6, 6, 4].map(|bytes| state.take_reserve(bytes, 10)), [true, false, true]);
+        assert_eq!([6, 6, 4].map(|bytes| state.charge_disk_reserve(bytes, 10)), [true, false, true]);
     }
 }

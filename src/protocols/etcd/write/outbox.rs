@@ -34,17 +34,17 @@ impl Outbox {
         reply: oneshot::Sender<Result<Reply, Error>>,
         bytes_max: usize,
     ) -> bool {
-        let mut parcels = self.0.lock().expect("no holder panics");
+        let mut batches = self.0.lock().expect("no holder panics");
         let is_open =
             |last: &ForwardBatch| last.node == node && last.writes.len() < WRITES_MAX && last.bytes < bytes_max;
-        let is_new = !parcels.last().is_some_and(is_open);
+        let is_new = !batches.last().is_some_and(is_open);
         if is_new {
-            parcels.push(ForwardBatch { node, timeout, writes: Vec::new(), bytes: 0, replies: Vec::new() });
+            batches.push(ForwardBatch { node, timeout, writes: Vec::new(), bytes: 0, replies: Vec::new() });
         }
-        let parcel = parcels.last_mut().expect("there is one now");
-        (parcel.timeout, parcel.bytes) = (parcel.timeout.min(timeout), parcel.bytes + write.len());
-        parcel.writes.push(write);
-        parcel.replies.push(reply);
+        let batch = batches.last_mut().expect("there is one now");
+        (batch.timeout, batch.bytes) = (batch.timeout.min(timeout), batch.bytes + write.len());
+        batch.writes.push(write);
+        batch.replies.push(reply);
         is_new
     }
 

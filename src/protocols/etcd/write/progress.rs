@@ -9,31 +9,31 @@ use tokio::sync::Notify;
 
 use crate::{
     format::rows::Head,
-    mvcc::{KeyspaceMirror, LogBatch},
+    mvcc::{KeyspaceCache, LogBatch},
 };
 
 /// The state through which a sequencer, its applier and its trimmer coordinate.
 pub(crate) struct ApplyProgress {
-    state: Mutex<State>,
+    state: Mutex<ProgressState>,
     /// Notified after each commit.
     committed: Notify,
     /// Notified when the backlog is large enough that the applier should start immediately.
     backlog_ready: Notify,
     /// Notified when the trimmer has rows to remove.
-    has_garbage: Notify,
+    has_rows_to_trim: Notify,
     /// The size of the unapplied log, in bytes, at which writes must wait. The cached tail has room for twice as much.
-    lag_max: usize,
+    backlog_bytes_max: usize,
     part_bytes: usize,
 }
 
 /// The mutable part of an [`ApplyProgress`].
-struct State {
+struct ProgressState {
     /// The last committed head.
     head: Head,
     applied: i64,
     /// The last revision and the size in bytes of each commit that is not applied yet.
     unapplied: VecDeque<(i64, usize)>,
-    lag: usize,
+    backlog_bytes: usize,
     /// The revision before which the log has been removed.
     trimmed: i64,
     /// The failed commit attempts whose [staged parts](crate::format::rows::LogRow::parts) must be removed, because no
@@ -41,10 +41,10 @@ struct State {
     abandoned: Vec<AbandonedAttempts>,
 }
 
-impl State {
+impl ProgressState {
     fn add(&mut self, revision: i64, bytes: usize) {
         self.unapplied.push_back((revision, bytes));
-        self.lag += bytes;
+        self.backlog_bytes += bytes;
     }
 
     fn next_trim(&self) -> Option<i64> {
@@ -63,12 +63,12 @@ pub(super) struct AbandonedAttempts {
 impl ApplyProgress {
     /// Returns the initial progress of a new sequencer. Reads the log after the applied revision of `head` to measure
     /// the backlog.
-    pub async fn from_head(mirror: &KeyspaceMirror, head: &Head) -> ApplyProgress {
-        let state = State {
+    pub async fn from_head(cache: &KeyspaceCache, head: &Head) -> ApplyProgress {
+        let state = ProgressState {
             head: head.clone(),
             applied: head.applied,
             unapplied: VecDeque::new(),
-            lag: 0,
+            backlog_bytes: 0,
             trimmed: 1,
             abandoned: Vec::new(),
         };
@@ -76,23 +76,23 @@ impl ApplyProgress {
             state: Mutex::new(state),
             committed: Notify::new(),
             backlog_ready: Notify::new(),
-            has_garbage: Notify::new(),
-            lag_max: mirror.tail_bytes().div_ceil(2).max(1),
-            part_bytes: mirror.limits().part_bytes,
+            has_rows_to_trim: Notify::new(),
+            backlog_bytes_max: cache.tail_bytes().div_ceil(2).max(1),
+            part_bytes: cache.limits().part_bytes,
         };
         let mut done = head.applied;
         while done < head.revision
             && !progress.is_behind()
-            && let Ok(batches) = mirror.read_log(done, head).await
+            && let Ok(batches) = cache.read_log(done, head).await
         {
             for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
                 done = batch.row.last;
-                progress.lock().add(done, progress.lag_of(batch));
+                progress.lock().add(done, progress.backlog_bytes_of(batch));
             }
         }
         if done < head.revision {
             // The size of the remaining log is unknown, so make writes wait until it has been applied.
-            progress.lock().add(head.revision, progress.lag_max);
+            progress.lock().add(head.revision, progress.backlog_bytes_max);
         }
         progress
     }
@@ -100,11 +100,11 @@ impl ApplyProgress {
     /// Returns how many bytes `batch` adds to the applier's backlog. The separate part rows of a large commit take no
     /// room in the cached log tail, so their share is capped: one revision of any size does not block writes, but two
     /// such revisions do.
-    fn lag_of(&self, batch: &LogBatch) -> usize {
-        batch.bytes + (batch.row.parts.len() * self.part_bytes).min(self.lag_max / 2)
+    fn backlog_bytes_of(&self, batch: &LogBatch) -> usize {
+        batch.bytes + (batch.row.parts.len() * self.part_bytes).min(self.backlog_bytes_max / 2)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ProgressState> {
         self.state.lock().expect("no holder panics")
     }
 
@@ -114,7 +114,7 @@ impl ApplyProgress {
 
     /// Returns the number of log bytes that the applier processes in one pass.
     pub fn pass_bytes(&self) -> usize {
-        self.lag_max / 2
+        self.backlog_bytes_max / 2
     }
 
     /// Returns the last revision of the applier's next pass, which includes at least one commit.
@@ -130,7 +130,7 @@ impl ApplyProgress {
 
     /// Returns whether the applier lags so far behind that writes must wait.
     pub fn is_behind(&self) -> bool {
-        self.lock().lag >= self.lag_max
+        self.lock().backlog_bytes >= self.backlog_bytes_max
     }
 
     /// Records a commit, and wakes the applier and the trimmer as needed.
@@ -138,13 +138,13 @@ impl ApplyProgress {
         let mut state = self.lock();
         state.head = head.clone();
         if let Some(batch) = batch {
-            state.add(head.revision, self.lag_of(batch));
+            state.add(head.revision, self.backlog_bytes_of(batch));
         }
-        if state.lag >= self.lag_max / 4 {
+        if state.backlog_bytes >= self.backlog_bytes_max / 4 {
             self.backlog_ready.notify_one();
         }
         if state.next_trim().is_some() {
-            self.has_garbage.notify_one();
+            self.has_rows_to_trim.notify_one();
         }
         self.committed.notify_one();
     }
@@ -154,7 +154,7 @@ impl ApplyProgress {
     /// same revision.
     pub fn abandon_parts(&self, head: &Head) {
         self.lock().abandoned.push(AbandonedAttempts { revision: head.revision, commits: head.commits });
-        self.has_garbage.notify_one();
+        self.has_rows_to_trim.notify_one();
     }
 
     /// Returns the oldest failed commit attempts whose [part rows](crate::format::rows::LogRow::parts) still have to be
@@ -182,8 +182,8 @@ impl ApplyProgress {
     }
 
     /// Resolves when more of the log may be trimmed, or when a failed commit attempt may have left rows to remove.
-    pub async fn wait_for_garbage(&self) {
-        self.has_garbage.notified().await;
+    pub async fn wait_for_rows_to_trim(&self) {
+        self.has_rows_to_trim.notified().await;
     }
 
     /// Returns the last committed head.
@@ -207,7 +207,7 @@ impl ApplyProgress {
         assert!((state.applied..=state.head.revision).contains(&applied), "the mark rises, up to the last revision");
         state.applied = applied;
         while let Some((_, bytes)) = state.unapplied.pop_front_if(|(last, _)| *last <= applied) {
-            state.lag -= bytes;
+            state.backlog_bytes -= bytes;
         }
     }
 }

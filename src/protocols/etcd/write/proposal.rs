@@ -45,7 +45,7 @@ fn ttl_of(id: i64, writer: &Writer, changes: &BTreeMap<i64, Option<i64>>) -> Opt
 impl<'a> Proposal<'a> {
     /// Returns an empty proposal for the commit that follows `head`.
     pub fn new(writer: &'a Writer, head: &Head) -> Proposal<'a> {
-        let draft = Draft::new(View::for_sequencer(&writer.mirror, head.clone(), writer));
+        let draft = Draft::new(View::for_sequencer(&writer.cache, head.clone(), writer));
         Proposal { writer, draft, lease_changes: BTreeMap::new(), compacted: head.compacted }
     }
 
@@ -53,7 +53,7 @@ impl<'a> Proposal<'a> {
     /// its size limit, if a job fails with a transient error, or if a job fails after making some of its changes.
     pub async fn evaluate(&mut self, batch: &VecDeque<Job>) -> Vec<Result<Reply, Error>> {
         let mut keys = BTreeSet::new();
-        let mut done = Vec::new();
+        let mut results = Vec::new();
         for job in batch {
             if let Command::Txn(txn) | Command::Put(txn) = &job.command {
                 txn.collect_keys(&mut keys);
@@ -64,19 +64,19 @@ impl<'a> Proposal<'a> {
         for job in batch {
             // A read at an explicit revision sees only committed data, so it must be the first job of its commit.
             let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.has_explicit_revision());
-            if self.draft.is_full() || must_be_first && (!done.is_empty() || self.draft.has_revisions()) {
+            if self.draft.is_full() || must_be_first && (!results.is_empty() || self.draft.has_revisions()) {
                 break;
             }
             let outcome = self.execute(&job.command).await;
             // After a wait for a shard, the other jobs may have timed out. Leave them to the next batch, which checks
             // their deadlines.
-            let has_waited = outcome.as_ref().is_err_and(|why| why.is_transient());
-            done.push(outcome);
+            let has_waited = outcome.as_ref().is_err_and(|error| error.is_transient());
+            results.push(outcome);
             if has_waited || self.draft.is_revision_open() {
                 break;
             }
         }
-        done
+        results
     }
 
     /// Revokes the leases that had expired by `time`.
@@ -148,10 +148,10 @@ impl<'a> Proposal<'a> {
     }
 
     fn grant(&mut self, request: &LeaseGrantRequest) -> Result<Reply, Error> {
-        let mirror = self.draft.view.mirror;
+        let cache = self.draft.view.cache;
         let mut id = request.id;
         while id == 0 {
-            id = Some((mirror.host().random() >> 1) as i64).filter(|id| self.ttl_of(*id).is_none()).unwrap_or(0);
+            id = Some((cache.host().random() >> 1) as i64).filter(|id| self.ttl_of(*id).is_none()).unwrap_or(0);
         }
         if request.ttl > TTL_MAX {
             return Err(Cause::TtlTooLarge.into());
@@ -159,7 +159,7 @@ impl<'a> Proposal<'a> {
         if self.ttl_of(id).is_some() {
             return Err(Cause::LeaseExists.into());
         }
-        let leases_max = mirror.limits().leases_max;
+        let leases_max = cache.limits().leases_max;
         if self.writer.state().leases.ids().len() >= leases_max {
             return Err(Error::exhausted(format_args!("the keyspace has {leases_max} leases (limits.memory-max)")));
         }
@@ -196,15 +196,15 @@ impl<'a> Proposal<'a> {
 
     async fn time_to_live(&mut self, request: &LeaseTimeToLiveRequest) -> Result<Reply, Error> {
         let Some(granted_ttl) = self.ttl_of(request.id) else { return Ok(Reply { ttl: -1, ..Reply::default() }) };
-        let mirror = self.draft.view.mirror;
+        let cache = self.draft.view.cache;
         let lease = self.writer.state().leases.get(request.id);
-        let left = match lease {
-            Some(lease) if !self.lease_changes.contains_key(&request.id) => lease.deadline.since(mirror.host().now()),
+        let remaining = match lease {
+            Some(lease) if !self.lease_changes.contains_key(&request.id) => lease.deadline.since(cache.host().now()),
             _ => Duration::from_secs(granted_ttl as u64),
         };
-        let mut reply = Reply { ttl: left.as_secs() as i64, granted_ttl, ..Reply::default() };
+        let mut reply = Reply { ttl: remaining.as_secs() as i64, granted_ttl, ..Reply::default() };
         if request.keys {
-            let mut budget = Budget::new(mirror.host(), Pool::Responses, mirror.limits().write_response_bytes);
+            let mut budget = Budget::new(cache.host(), Pool::Responses, cache.limits().write_response_bytes);
             let mut keys = LeasedKeys::for_lease(&self.draft, request.id).await?;
             while let Some(kvs) = keys.next(&mut self.draft).await? {
                 budget.charge(kvs.iter().map(|kv| size_of::<Bytes>() + kv.key.len()).sum())?;

@@ -14,7 +14,7 @@ use crate::{
         Cause, Error,
         call::{Command, Reply},
     },
-    mvcc::KeyspaceMirror,
+    mvcc::KeyspaceCache,
 };
 
 /// The initial delay before a command is retried. It doubles up to `BACKOFF_MAX`.
@@ -41,9 +41,9 @@ pub(super) struct SequencerLocator {
 
 impl SequencerLocator {
     /// Returns the node of the last known sequencer, unless an attempt to reach that sequencer has failed.
-    fn known_node(&self, mirror: &KeyspaceMirror) -> Option<u64> {
-        mirror
-            .known()
+    fn known_node(&self, cache: &KeyspaceCache) -> Option<u64> {
+        cache
+            .cached_head()
             .filter(|head| head.node != 0 && Some(head.sequencer) != self.failed_sequencer)
             .map(|head| head.node)
     }
@@ -52,8 +52,8 @@ impl SequencerLocator {
     /// be frozen and would leave a write hanging.
     pub fn target(&self, writer: &Writer) -> Option<u64> {
         let host = writer.host();
-        let leader = |failures| host.leader_of(&writer.mirror.rows.head(), failures);
-        let Some(node) = self.known_node(&writer.mirror) else { return leader(self.failures) };
+        let leader = |failures| host.leader_of(&writer.cache.rows.head(), failures);
+        let Some(node) = self.known_node(&writer.cache) else { return leader(self.failures) };
         if self.skips_leader {
             return Some(node);
         }
@@ -72,9 +72,9 @@ impl SequencerLocator {
         command: &Command,
         timeout: Duration,
     ) -> Result<Reply, Error> {
-        let mirror = &writer.mirror;
-        let sequencer = mirror.known().map(|head| head.sequencer);
-        let is_successor = self.known_node(mirror).is_some_and(|node| Some(node) != target);
+        let cache = &writer.cache;
+        let sequencer = cache.cached_head().map(|head| head.sequencer);
+        let is_successor = self.known_node(cache).is_some_and(|node| Some(node) != target);
         let outcome = match target {
             None => Err(Cause::NoLeader.into()),
             Some(node) if node == writer.host().identity().1 => execute(writer, command.clone(), timeout).await,
@@ -86,10 +86,10 @@ impl SequencerLocator {
         *self = match &outcome {
             // The known sequencer is alive but busy, or its would-be successor cannot replace it. Try the sequencer
             // next.
-            Err(why) if why.is(Cause::Busy) || why.is_transient() && is_successor => {
+            Err(error) if error.is(Cause::Busy) || error.is_transient() && is_successor => {
                 SequencerLocator { skips_leader: true, ..SequencerLocator::default() }
             }
-            Err(why) if why.is_transient() => {
+            Err(error) if error.is_transient() => {
                 let failures = if self.failed_sequencer == sequencer { self.failures + 1 } else { 0 };
                 SequencerLocator { failures, failed_sequencer: sequencer, skips_leader: false }
             }
@@ -102,49 +102,49 @@ impl SequencerLocator {
 /// Sends `command` to the sequencer and returns its reply. Retries only if the command certainly had no effect, or is
 /// idempotent.
 pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply, Error> {
-    let mirror = &writer.mirror;
-    let host = mirror.host();
-    let timeout = mirror.limits().request_timeout;
+    let cache = &writer.cache;
+    let host = cache.host();
+    let timeout = cache.limits().request_timeout;
     let deadline = host.now() + timeout;
     let mut pause = BACKOFF_MIN;
-    let mut search = SequencerLocator::default();
-    if mirror.known().is_none() {
-        mirror.sync().await?;
+    let mut locator = SequencerLocator::default();
+    if cache.cached_head().is_none() {
+        cache.sync_head().await?;
     }
     loop {
-        let left = deadline.since(host.now());
-        let attempt_timeout = if command.is_idempotent() { left.min(timeout / ATTEMPTS_MIN) } else { left };
-        let why = match search.send(writer, search.target(writer), &command, attempt_timeout).await {
-            Err(why) if why.may_have_happened() && command.is_idempotent() => why,
-            Err(why) if !why.may_have_happened() && why.is_transient() => why,
+        let remaining = deadline.since(host.now());
+        let attempt_timeout = if command.is_idempotent() { remaining.min(timeout / ATTEMPTS_MIN) } else { remaining };
+        let error = match locator.send(writer, locator.target(writer), &command, attempt_timeout).await {
+            Err(error) if error.may_have_happened() && command.is_idempotent() => error,
+            Err(error) if !error.may_have_happened() && error.is_transient() => error,
             outcome => return outcome,
         };
         host.sleep(pause.min(deadline.since(host.now()))).await;
         pause = BACKOFF_MAX.min(pause * 2);
         // Refresh the head before retrying: a successor may already be running, and must not be replaced in turn.
-        host.with_timeout(deadline.since(host.now()), mirror.sync()).await;
+        host.with_timeout(deadline.since(host.now()), cache.sync_head()).await;
         // Do not retry with almost no time left, because a write would then time out with an unknown outcome.
         if deadline.since(host.now()) <= timeout / RETRY_CUTOFF_DIVISOR {
-            return Err(why);
+            return Err(error);
         }
     }
 }
 
 /// Executes `command` on this node. Fails with [`Cause::NoLeader`] unless the sequencer runs here or may start here.
 pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Duration) -> Result<Reply, Error> {
-    let mirror = &writer.mirror;
-    let host = mirror.host();
-    if let Command::Resign(name) = command {
-        let is_in_office = writer.state().is_active(name);
-        let answer = if is_in_office {
+    let cache = &writer.cache;
+    let host = cache.host();
+    if let Command::Resign(sequencer_id) = command {
+        let is_active = writer.state().is_active(sequencer_id);
+        let reply = if is_active {
             sequencer::submit_and_wait(writer, command, handover::ROUND_TIMEOUT).await
         } else {
             None
         };
         // If the sequencer has exited in the meantime, its lease timers are still there to be handed over.
-        return answer.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, name));
+        return reply.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, sequencer_id));
     }
-    if !writer.has_sequencer() && host.leader_of(&mirror.rows.head(), 0) != Some(host.identity().1) {
+    if !writer.has_sequencer() && host.leader_of(&cache.rows.head(), 0) != Some(host.identity().1) {
         return Err(Cause::NoLeader.into());
     }
     if let Command::Writes(all) = command {
@@ -156,8 +156,8 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
     }
     if let Command::Follow(revision) = command {
         sequencer::submit(writer, None);
-        mirror.wait_for_revision_after(revision, FOLLOW_TIMEOUT).await;
-        return Ok(Reply { head: mirror.known().map(Box::new), ..Reply::default() });
+        cache.wait_for_revision_after(revision, FOLLOW_TIMEOUT).await;
+        return Ok(Reply { head: cache.cached_head().map(Box::new), ..Reply::default() });
     }
     sequencer::submit_and_wait(writer, command, timeout).await.unwrap_or(Err(Error::UNKNOWN))
 }

@@ -63,29 +63,29 @@ pub(super) async fn submit_and_wait(
 }
 
 async fn run(writer: Arc<Writer>) {
-    let keyspace = &writer.mirror.name;
+    let keyspace = &writer.cache.name;
     let mut jobs = Jobs::default();
-    let why = match Sequencer::take_over(&writer).await {
+    let error = match Sequencer::take_over(&writer).await {
         Ok(mut sequencer) => {
             log::debug!(keyspace, "this node sequences an etcd keyspace");
             let progress = sequencer.committer.progress().clone();
             let applier = Applier::new(&writer, sequencer.committer.head(), &progress);
-            let name = sequencer.committer.head().sequencer;
+            let sequencer_id = sequencer.committer.head().sequencer;
             tokio::select! {
                 biased;
                 // Poll this branch first, so that the sequencer does no further work once it has resigned.
                 () = writer.resigned() => Cause::Deposed.into(),
-                why = sequencer.serve(&mut jobs) => why,
-                never = lessor::watch_for_outages(&writer, name) => match never {},
+                error = sequencer.serve(&mut jobs) => error,
+                never = lessor::watch_for_outages(&writer, sequencer_id) => match never {},
                 never = applier.run() => match never {},
-                never = Trimmer::new(&writer.mirror, name, &progress).run() => match never {},
+                never = Trimmer::new(&writer.cache, sequencer_id, &progress).run() => match never {},
             }
         }
-        Err(why) => why,
+        Err(error) => error,
     };
-    log::debug!(keyspace, %why, "this node no longer sequences an etcd keyspace");
-    writer.on_exit(&mut jobs.queue, why.is(Cause::Deposed));
-    jobs.fail(why);
+    log::debug!(keyspace, %error, "this node no longer sequences an etcd keyspace");
+    writer.on_exit(&mut jobs.queue, error.is(Cause::Deposed));
+    jobs.fail(error);
 }
 
 /// The task that orders, evaluates and commits the writes of a keyspace.
@@ -99,15 +99,15 @@ struct Sequencer<'a> {
 
 impl<'a> Sequencer<'a> {
     async fn take_over(writer: &'a Writer) -> Result<Sequencer<'a>, Error> {
-        let mirror = &*writer.mirror;
+        let cache = &*writer.cache;
         let began = writer.host().now();
-        let before = mirror.sync().await?;
+        let before = cache.sync_head().await?;
         let remaining = handover::request_resignation(writer, &before, began).await?;
         buggify!(Etcd, "etcd-takeover-late");
         let committer = Committer::take_over(writer, before.sequencer).await?;
         // Start the lease timers only after writing the new sequencer id. Until then, the predecessor could still
         // acknowledge keep-alives.
-        let leases = lessor::load_leases(mirror, committer.head(), remaining).await?;
+        let leases = lessor::load_leases(cache, committer.head(), remaining).await?;
         writer.activate(committer.head().sequencer, leases);
         Ok(Sequencer { writer, committer, were_jobs_crowded_out: false })
     }
@@ -123,34 +123,34 @@ impl<'a> Sequencer<'a> {
             host.yield_now().await;
             buggify!(Etcd, "etcd-sequencer-late");
             self.writer.take_jobs(&mut jobs.queue);
-            let name = self.committer.head().sequencer;
-            if let Some(successor) = take_resign_request(&mut jobs.queue, name) {
+            let sequencer_id = self.committer.head().sequencer;
+            if let Some(successor) = take_resign_request(&mut jobs.queue, sequencer_id) {
                 probe!(Etcd, "an etcd sequencer follows the leader of its shard");
-                successor.respond(Ok(handover::resign(self.writer, name)));
+                successor.respond(Ok(handover::resign(self.writer, sequencer_id)));
                 return Cause::Deposed.into();
             }
             let now = host.now();
             self.writer.state().record_progress(now);
-            let room = self.writer.state().write_capacity(self.committer.progress().is_behind(), now);
-            if room != WriteCapacity::DiskFull
+            let capacity = self.writer.state().write_capacity(self.committer.progress().is_behind(), now);
+            if capacity != WriteCapacity::DiskFull
                 && now >= next_checkpoints
                 && self.writer.state().leases.is_checkpoint_due(now)
             {
-                if let Err(why) = self.store_checkpoints(now).await {
-                    return why;
+                if let Err(error) = self.store_checkpoints(now).await {
+                    return error;
                 }
                 // Spend at most a tenth of the time on checkpoints, and let them accumulate in between.
                 next_checkpoints = host.now() + host.now().since(now) * 9;
                 continue;
             }
-            jobs.batch = take_batch(&mut jobs.queue, room, now);
-            let expiry = self.writer.state().leases.next_expiry(now).filter(|_| room == WriteCapacity::Available);
+            jobs.batch = take_batch(&mut jobs.queue, capacity, now);
+            let expiry = self.writer.state().leases.next_expiry(now).filter(|_| capacity == WriteCapacity::Available);
             let compacted = self.committer.head().compacted;
             let outcome = if !jobs.batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
                 self.writer.state().begin_round();
                 // Call `end_round` only on success, because it unblocks keep-alives. A failed commit may still take
                 // effect, so they must wait until this sequencer has exited.
-                self.run_round(jobs, room, now).await.map(|()| self.writer.end_round())
+                self.run_round(jobs, capacity, now).await.map(|()| self.writer.end_round())
             } else if now >= next_tick {
                 next_tick = now + now.since(began).min(TICK_INTERVAL);
                 self.committer.tick(now.since(began)).await
@@ -159,29 +159,29 @@ impl<'a> Sequencer<'a> {
                 host.with_timeout(wake.since(now), self.writer.work_available()).await;
                 Ok(())
             };
-            if let Err(why) = outcome {
-                return why;
+            if let Err(error) = outcome {
+                return error;
             }
             if self.committer.head().compacted > compacted {
-                self.writer.state().release_reserve();
+                self.writer.state().reset_disk_reserve_usage();
             }
         }
     }
 
     /// Evaluates and commits the current batch of `jobs`, and the lease expiries up to `now`. Jobs that do not fit are
     /// returned to the queue.
-    async fn run_round(&mut self, jobs: &mut Jobs, room: WriteCapacity, now: Instant) -> Result<(), Error> {
-        let is_full = room == WriteCapacity::DiskFull;
+    async fn run_round(&mut self, jobs: &mut Jobs, capacity: WriteCapacity, now: Instant) -> Result<(), Error> {
+        let is_full = capacity == WriteCapacity::DiskFull;
         let mut proposal = Proposal::new(self.writer, self.committer.head());
-        let may_expire = room == WriteCapacity::Available && (jobs.batch.is_empty() || !self.were_jobs_crowded_out);
+        let may_expire = capacity == WriteCapacity::Available && (jobs.batch.is_empty() || !self.were_jobs_crowded_out);
         let expired = if may_expire { proposal.expire_leases(now).await } else { Ok(()) };
-        let mut done = if expired.is_ok() { proposal.evaluate(&jobs.batch).await } else { Vec::new() };
-        self.were_jobs_crowded_out = may_expire && done.is_empty() && !jobs.batch.is_empty();
-        jobs.requeue_from(done.len());
+        let mut results = if expired.is_ok() { proposal.evaluate(&jobs.batch).await } else { Vec::new() };
+        self.were_jobs_crowded_out = may_expire && results.is_empty() && !jobs.batch.is_empty();
+        jobs.requeue_from(results.len());
         let Proposal { draft, lease_changes, compacted, .. } = proposal;
         probe!(
             Etcd,
-            done.len() > 1 && !lease_changes.is_empty(),
+            results.len() > 1 && !lease_changes.is_empty(),
             "an etcd commit changes a lease beside other commands"
         );
         let has_parts = draft.has_parts();
@@ -193,7 +193,7 @@ impl<'a> Sequencer<'a> {
         if draft.is_revision_open() {
             drop(draft);
             self.committer.abandon_draft(has_parts).await?;
-            let (job, failure) = jobs.batch.pop_back().zip(done.pop()).expect("it has opened the revision");
+            let (job, failure) = jobs.batch.pop_back().zip(results.pop()).expect("it has opened the revision");
             job.respond(failure);
             jobs.requeue_from(0);
             return Ok(());
@@ -203,7 +203,7 @@ impl<'a> Sequencer<'a> {
             None if lease_changes.is_empty() && compacted == self.committer.head().compacted => {
                 self.committer.confirm_head().await
             }
-            Some(row) if is_full && !self.take_reserve(&row) => Err(Cause::NoSpace.into()),
+            Some(row) if is_full && !self.charge_disk_reserve(&row) => Err(Cause::NoSpace.into()),
             row => {
                 let space = if adds_rows && !is_full { SpacePolicy::Free } else { SpacePolicy::Reserve };
                 jobs.is_commit_sent = true;
@@ -222,7 +222,7 @@ impl<'a> Sequencer<'a> {
             jobs.requeue_from(0);
             return self.abandon_on_full_disk(has_parts).await;
         }
-        for (job, result) in jobs.batch.drain(..).zip(done) {
+        for (job, result) in jobs.batch.drain(..).zip(results) {
             job.respond(outcome.clone().and(result));
         }
         outcome
@@ -230,13 +230,13 @@ impl<'a> Sequencer<'a> {
 
     /// Writes the lease checkpoints that are due, in a commit of their own.
     async fn store_checkpoints(&mut self, now: Instant) -> Result<(), Error> {
-        let mirror = &self.writer.mirror;
+        let cache = &self.writer.cache;
         self.writer.state().begin_round();
         // If the route of a shard is unknown, store a rollback count that no later sequencer will accept, which voids
         // the checkpoint.
-        let rollbacks = |id| lessor::rollback_count(mirror, id).unwrap_or(u64::MAX);
+        let rollbacks = |id| lessor::rollback_count(cache, id).unwrap_or(u64::MAX);
         let rows = self.writer.state().leases.take_checkpoints(now, CHECKPOINTS_MAX, rollbacks);
-        let writes = rows.iter().map(|row| (mirror.rows.lease(row.id), Edit::Put(row.encode_to_vec().into())));
+        let writes = rows.iter().map(|row| (cache.rows.lease(row.id), Edit::Put(row.encode_to_vec().into())));
         let outcome =
             self.committer.commit(self.committer.next_head(), None, writes.collect(), SpacePolicy::Free).await;
         if is_no_space(&outcome) {
@@ -251,10 +251,10 @@ impl<'a> Sequencer<'a> {
     }
 
     /// Charges the log row of a deletion to the reserve of a full disk. Returns false if the row does not fit.
-    fn take_reserve(&self, row: &LogRow) -> bool {
-        let shared = &self.writer.mirror.shared;
-        let bytes_max = shared.keyspace_share(shared.limits.reserve_bytes);
-        let fits = row.parts.is_empty() && self.writer.state().take_reserve(row.encoded_len(), bytes_max);
+    fn charge_disk_reserve(&self, row: &LogRow) -> bool {
+        let shared = &self.writer.cache.shared;
+        let bytes_max = shared.keyspace_share(shared.limits.disk_reserve_bytes);
+        let fits = row.parts.is_empty() && self.writer.state().charge_disk_reserve(row.encoded_len(), bytes_max);
         probe!(Etcd, fits, "an etcd deletion uses the reserve of a full disk");
         fits
     }
@@ -279,7 +279,7 @@ impl<'a> Sequencer<'a> {
         next.revision = row.as_ref().map_or(next.revision, |row| row.last);
         next.compacted = next.compacted.max(compacted);
         let write = |(id, ttl): (&i64, &Option<i64>)| {
-            (self.writer.mirror.rows.lease(*id), ttl.map_or(Edit::Remove, |ttl| Edit::Put(lease_value(*id, ttl))))
+            (self.writer.cache.rows.lease(*id), ttl.map_or(Edit::Remove, |ttl| Edit::Put(lease_value(*id, ttl))))
         };
         let writes = leases.iter().map(write).collect();
         self.writer.state().leases.mark_changing(leases.keys().copied());
@@ -287,7 +287,7 @@ impl<'a> Sequencer<'a> {
         let now = self.writer.host().now();
         let mut state = self.writer.state();
         if space == SpacePolicy::Free {
-            state.release_reserve();
+            state.reset_disk_reserve_usage();
         }
         for (id, ttl) in leases {
             match ttl {
@@ -300,5 +300,5 @@ impl<'a> Sequencer<'a> {
 }
 
 fn is_no_space(outcome: &Result<(), Error>) -> bool {
-    outcome.as_ref().is_err_and(|why| why.is(Cause::NoSpace))
+    outcome.as_ref().is_err_and(|error| error.is(Cause::NoSpace))
 }

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     format::{Cause, Error, rows::Head},
     host::Scan,
-    mvcc::KeyspaceMirror,
+    mvcc::KeyspaceCache,
 };
 
 /// The number of rows removed by the first transaction. It is small because a key scan does not reveal row sizes, and
@@ -31,7 +31,7 @@ const TRIM_DELAY: Duration = Duration::from_secs(3);
 
 /// The sequencer's background task that removes the rows of compacted history.
 pub(super) struct Trimmer<'a> {
-    mirror: &'a KeyspaceMirror,
+    cache: &'a KeyspaceCache,
     progress: &'a ApplyProgress,
     /// The id of the sequencer that this trimmer belongs to.
     sequencer_id: u64,
@@ -44,9 +44,9 @@ pub(super) struct Trimmer<'a> {
 }
 
 impl<'a> Trimmer<'a> {
-    pub fn new(mirror: &'a KeyspaceMirror, sequencer_id: u64, progress: &'a ApplyProgress) -> Trimmer<'a> {
+    pub fn new(cache: &'a KeyspaceCache, sequencer_id: u64, progress: &'a ApplyProgress) -> Trimmer<'a> {
         Trimmer {
-            mirror,
+            cache,
             progress,
             sequencer_id,
             parts_trimmed_to: 0,
@@ -56,7 +56,7 @@ impl<'a> Trimmer<'a> {
 
     /// Trims the log until the sequencer exits and drops this future.
     pub async fn run(mut self) -> Infallible {
-        let rows = &self.mirror.rows;
+        let rows = &self.cache.rows;
         loop {
             while let Some(AbandonedAttempts { revision, commits }) = self.progress.abandoned() {
                 self.remove(rows.part(revision, 0, 0), rows.part(revision, commits, 0)).await;
@@ -64,15 +64,15 @@ impl<'a> Trimmer<'a> {
             }
             match self.progress.next_trim() {
                 Some(bound) => self.trim(bound).await,
-                None => self.progress.wait_for_garbage().await,
+                None => self.progress.wait_for_rows_to_trim().await,
             }
         }
     }
 
     /// Removes the log rows before the revision `bound`, along with their part rows.
     async fn trim(&mut self, bound: i64) {
-        let rows = &self.mirror.rows;
-        self.mirror.host().sleep(TRIM_DELAY).await;
+        let rows = &self.cache.rows;
+        self.cache.host().sleep(TRIM_DELAY).await;
         self.remove(rows.log(self.progress.trimmed()), rows.log(bound)).await;
         let first_parts = self.parts_trim_bound(bound, &self.progress.head()).await.max(self.parts_trimmed_to);
         self.remove(rows.part(self.parts_trimmed_to, 0, 0), rows.part(first_parts, 0, 0)).await;
@@ -84,11 +84,11 @@ impl<'a> Trimmer<'a> {
     /// log to `bound`. It is below `bound`, because parts are keyed by the revision that precedes their log row.
     async fn parts_trim_bound(&self, bound: i64, head: &Head) -> i64 {
         loop {
-            match self.mirror.read_log(bound - 1, head).await {
+            match self.cache.read_log(bound - 1, head).await {
                 Ok(batches) => return batches[0].row.after,
                 // An imported keyspace has no log row for this revision.
-                Err(why) if why.is(Cause::Compacted) => return bound - 1,
-                Err(why) => self.back_off(why).await,
+                Err(error) if error.is(Cause::Compacted) => return bound - 1,
+                Err(error) => self.back_off(error).await,
             }
         }
     }
@@ -99,7 +99,7 @@ impl<'a> Trimmer<'a> {
             match self.remove_page(KeyRange { start: start.to_vec(), end: end.to_vec() }).await {
                 Ok(Some(next)) => start = next,
                 Ok(None) => return,
-                Err(why) => self.back_off(why).await,
+                Err(error) => self.back_off(error).await,
             }
         }
     }
@@ -107,9 +107,9 @@ impl<'a> Trimmer<'a> {
     /// Removes the first rows of `range` that lie in one shard. Returns the key at which to continue, if more rows may
     /// follow.
     async fn remove_page(&mut self, range: KeyRange) -> Result<Option<Bytes>, Error> {
-        let host = self.mirror.host();
-        let storage = self.mirror.storage();
-        let (rows, next) = storage.scan(Scan::keys(range, self.removal_rows, self.mirror.limits().part_bytes)).await?;
+        let host = self.cache.host();
+        let storage = self.cache.storage();
+        let (rows, next) = storage.scan(Scan::keys(range, self.removal_rows, self.cache.limits().part_bytes)).await?;
         let mut removals = Vec::from_iter(rows.into_iter().map(|(key, _)| (key, Edit::Remove)));
         let Some(first_shard) = storage.group_by_shard(&removals).first().cloned() else { return Ok(next) };
         let next = removals.drain(first_shard.end..).next().map(|(key, _)| key).or(next);
@@ -117,17 +117,17 @@ impl<'a> Trimmer<'a> {
         buggify!(Etcd, "etcd-compaction-late");
         let began = host.now();
         let rows = removals.len();
-        let removed = self.mirror.write_fenced(self.sequencer_id, removals).await;
-        let is_quick = removed.is_ok() && host.now().since(began) < self.mirror.limits().request_timeout / 4;
+        let removed = self.cache.write_fenced(self.sequencer_id, removals).await;
+        let is_quick = removed.is_ok() && host.now().since(began) < self.cache.limits().request_timeout / 4;
         self.removal_rows =
             if is_quick { self.removal_rows.max(2 * rows).min(TXN_KEYS_MAX.get()) } else { rows.div_ceil(4) };
         removed.map(|()| next)
     }
 
-    async fn back_off(&self, why: Error) {
-        if !why.is(Cause::Deposed) {
-            log::warn!(keyspace = self.mirror.name, %why, "the history of an etcd keyspace is not removed yet");
+    async fn back_off(&self, error: Error) {
+        if !error.is(Cause::Deposed) {
+            log::warn!(keyspace = self.cache.name, %error, "the history of an etcd keyspace is not removed yet");
         }
-        self.mirror.host().sleep(RETRY_DELAY).await;
+        self.cache.host().sleep(RETRY_DELAY).await;
     }
 }

@@ -12,12 +12,12 @@ use tokio::sync::Notify;
 use super::{jobs::Job, leases::Leases, lifecycle::SequencerState, outbox::Outbox};
 use crate::{
     host::Host,
-    mvcc::{KeyspaceMirror, ProgressObserver},
+    mvcc::{KeyspaceCache, ProgressObserver},
 };
 
 /// A node's handle to the write path of one keyspace, whether or not the sequencer runs on this node.
 pub(crate) struct Writer {
-    pub mirror: Arc<KeyspaceMirror>,
+    pub cache: Arc<KeyspaceCache>,
     state: Mutex<SequencerState>,
     /// The jobs that the sequencer has not picked up yet, bounded by the limit on in-flight requests. Pushes hold the
     /// lock on `state`, so that no job is stranded when a sequencer exits.
@@ -30,9 +30,9 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub fn new(mirror: Arc<KeyspaceMirror>) -> Writer {
+    pub fn new(cache: Arc<KeyspaceCache>) -> Writer {
         Writer {
-            mirror,
+            cache,
             state: Mutex::default(),
             inbox: Mutex::default(),
             work_available: Notify::new(),
@@ -42,7 +42,7 @@ impl Writer {
     }
 
     pub fn host(&self) -> &dyn Host {
-        self.mirror.host()
+        self.cache.host()
     }
 
     pub fn has_sequencer(&self) -> bool {
@@ -80,9 +80,9 @@ impl Writer {
         self.work_available.notified().await;
     }
 
-    pub(super) fn activate(&self, name: u64, leases: Leases) {
+    pub(super) fn activate(&self, sequencer_id: u64, leases: Leases) {
         let now = self.host().now();
-        self.state().activate(name, leases, now);
+        self.state().activate(sequencer_id, leases, now);
         self.changed.notify_waiters();
     }
 
@@ -92,11 +92,11 @@ impl Writer {
         }
     }
 
-    /// Makes the sequencer with the id `name` resign, wakes the waiting tasks, and returns the remaining lease times.
+    /// Makes the sequencer with the id `sequencer_id` resign, wakes the waiting tasks, and returns the remaining lease times.
     /// See [`SequencerState::resign`].
-    pub(super) fn resign(&self, name: u64) -> BTreeMap<i64, Duration> {
+    pub(super) fn resign(&self, sequencer_id: u64) -> BTreeMap<i64, Duration> {
         let now = self.host().now();
-        let remaining = self.state().resign(name, now);
+        let remaining = self.state().resign(sequencer_id, now);
         self.changed.notify_waiters();
         remaining
     }

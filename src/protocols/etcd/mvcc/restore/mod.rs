@@ -20,7 +20,7 @@ use matrixkv_base::{
 use prost::Message;
 
 use self::repair::Repair;
-use super::shared::Shared;
+use super::shared::SharedResources;
 use crate::{
     format::{
         Cause, Error,
@@ -41,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Waits until the keyspaces are repaired, if the cluster was restored from volume snapshots. A node may not learn of
 /// the restore until it has reached a shard, so the caller must already have read one, by checking that the layer's key
 /// range is reserved.
-pub(crate) async fn wait_for_repair(shared: &Arc<Shared>) -> Result<(), Error> {
+pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restore_number();
     if restore == 0 {
@@ -68,20 +68,20 @@ pub(crate) async fn wait_for_repair(shared: &Arc<Shared>) -> Result<(), Error> {
 /// Starts repairing the keyspaces, if this node leads the shard of the [restore row](rows::restore_row_key). Each
 /// repair overwrites that row, which aborts any earlier one, so nodes would keep aborting each other if all could start
 /// one.
-pub(crate) fn start_repair(shared: &Arc<Shared>) {
+pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
     let host = &shared.host;
     let leads = host.leader_of(&rows::restore_row_key(), 0) == Some(host.identity().1);
     if !leads || host.restore_number() == 0 {
         return;
     }
-    let Some(place) = shared.repair_permit() else { return };
+    let Some(permit) = shared.repair_permit() else { return };
     let shared = shared.clone();
     let task = async move {
-        if let Err(why) = repair_all(&shared).await {
-            log::warn!(%why, "the etcd keyspaces are not repaired yet after the restore, and serve nothing until they are");
+        if let Err(error) = repair_all(&shared).await {
+            log::warn!(%error, "the etcd keyspaces are not repaired yet after the restore, and serve nothing until they are");
             shared.host.sleep(RETRY_DELAY).await;
         }
-        drop(place);
+        drop(permit);
     };
     host.spawn("repair the etcd keyspaces", Box::pin(task));
 }
@@ -90,7 +90,7 @@ fn is_done(row: Option<&Bytes>, restore: u64) -> bool {
     row.is_some_and(|row| *row == number_value(restore))
 }
 
-async fn repair_all(shared: &Shared) -> Result<(), Error> {
+async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restore_number();
     let mut fence = RepairFence { storage: &*shared.storage, row: shared.storage.get(rows::restore_row_key()).await? };
@@ -103,7 +103,7 @@ async fn repair_all(shared: &Shared) -> Result<(), Error> {
     for name in shared.keyspace_names().await? {
         match Repair::new(shared, &fence, &name).run(restore).await {
             // Skip a corrupt keyspace. It serves no requests, and must not block the other keyspaces or `ctl restore`.
-            Err(why) if why.is(Cause::Corrupt) => log::error!(keyspace = name, %why, "an etcd keyspace is lost"),
+            Err(error) if error.is(Cause::Corrupt) => log::error!(keyspace = name, %error, "an etcd keyspace is lost"),
             outcome => outcome?,
         }
     }
@@ -133,7 +133,7 @@ impl RepairFence<'_> {
             otherwise: Vec::new(),
         };
         // Use the disk reserve: only a compaction can free a full disk, and compactions have to wait for the repair.
-        let ran = self.storage.transact(program, SpacePolicy::Reserve).await?;
-        if ran.conditions_held { Ok(()) } else { Err(Error::unavailable("another node has taken over the repair")) }
+        let result = self.storage.transact(program, SpacePolicy::Reserve).await?;
+        if result.conditions_held { Ok(()) } else { Err(Error::unavailable("another node has taken over the repair")) }
     }
 }

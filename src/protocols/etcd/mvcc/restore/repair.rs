@@ -21,7 +21,7 @@ use crate::{
         rows::{Head, LogRow, RowKeys, current_value, lease_value},
     },
     host::Scan,
-    mvcc::{LogBatch, Shared},
+    mvcc::{LogBatch, SharedResources},
 };
 
 /// The number of rows that are read in one batch. A transaction writes at most twice as many.
@@ -31,7 +31,7 @@ const LOST_LEASE_TTL: i64 = 60;
 
 /// The repair of one keyspace after a restore from volume snapshots.
 pub(super) struct Repair<'a> {
-    shared: &'a Shared,
+    shared: &'a SharedResources,
     fence: &'a RepairFence<'a>,
     name: &'a str,
     rows: RowKeys,
@@ -43,7 +43,7 @@ pub(super) struct Repair<'a> {
 }
 
 impl<'a> Repair<'a> {
-    pub fn new(shared: &'a Shared, fence: &'a RepairFence<'a>, name: &'a str) -> Repair<'a> {
+    pub fn new(shared: &'a SharedResources, fence: &'a RepairFence<'a>, name: &'a str) -> Repair<'a> {
         Repair {
             shared,
             fence,
@@ -207,7 +207,7 @@ impl<'a> Repair<'a> {
     /// Reads the next page of the range `rest`, and advances `rest` past it. Returns `None` at the end.
     async fn next_page(&self, rest: &mut Option<KeyRange>) -> Result<Option<Vec<(Bytes, Bytes)>>, Error> {
         let Some(range) = rest.take() else { return Ok(None) };
-        let Shared { storage, limits, .. } = self.shared;
+        let SharedResources { storage, limits, .. } = self.shared;
         let (rows, next) = storage.scan(Scan::values(range.clone(), BATCH_ROWS, limits.part_bytes)).await?;
         *rest = next.map(|start| KeyRange { start: start.into(), end: range.end });
         Ok(Some(rows))

@@ -26,7 +26,7 @@ use super::{
     overlay::OverlayCache,
     read_queues::ReadQueues,
     restore,
-    shared::Shared,
+    shared::SharedResources,
     subscriptions::Subscriptions,
 };
 use crate::{
@@ -39,36 +39,36 @@ use crate::{
     host::{Host, Limits, PAGE_ROWS, Scan, ScanQueue, SpacePolicy, Storage},
 };
 
-/// The maximum number of log pages that one [`KeyspaceMirror::sync`] reads. Readers fetch the remaining rows on demand.
+/// The maximum number of log pages that one [`KeyspaceCache::sync_head`] reads. Readers fetch the remaining rows on demand.
 const SYNC_PAGES_MAX: usize = 8;
 
 /// A node's cache of one keyspace: its head, recent log rows and recently used keys. A *sync* refreshes the cache by
 /// reading the head from the cluster.
-pub(crate) struct KeyspaceMirror {
-    pub shared: Arc<Shared>,
+pub(crate) struct KeyspaceCache {
+    pub shared: Arc<SharedResources>,
     pub name: String,
     pub rows: RowKeys,
-    known: Mutex<CachedState>,
+    state: Mutex<CachedState>,
     /// Notified when the cached head advances to a later revision or changes its generation.
     advanced: Notify,
-    syncs_begun: AtomicU64,
-    /// The sequence number and the result of the last read of the head by [`Self::sync`].
-    last_sync: AsyncMutex<(u64, Result<Head, Error>)>,
+    head_reads_started: AtomicU64,
+    /// The sequence number and the result of the last read of the head by [`Self::sync_head`].
+    last_head_read: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
     counts: CountCache,
     read_queues: ReadQueues,
 }
 
-impl KeyspaceMirror {
-    pub fn new(shared: Arc<Shared>, name: &str) -> KeyspaceMirror {
+impl KeyspaceCache {
+    pub fn new(shared: Arc<SharedResources>, name: &str) -> KeyspaceCache {
         let number = shared.add_keyspace();
-        KeyspaceMirror {
+        KeyspaceCache {
             name: name.to_owned(),
             rows: RowKeys::for_keyspace(name),
-            known: Mutex::new(CachedState::new(shared.host.now())),
+            state: Mutex::new(CachedState::new(shared.host.now())),
             advanced: Notify::new(),
-            syncs_begun: AtomicU64::new(0),
-            last_sync: AsyncMutex::new((0, Ok(Head::empty()))),
+            head_reads_started: AtomicU64::new(0),
+            last_head_read: AsyncMutex::new((0, Ok(Head::empty()))),
             subscriptions: Subscriptions::default(),
             counts: CountCache::default(),
             read_queues: ReadQueues::new(shared.clone(), number),
@@ -90,7 +90,7 @@ impl KeyspaceMirror {
 
     /// Calls `work` with the applied revisions that this node has seen recently.
     pub(super) fn with_applied_history<T>(&self, work: impl FnOnce(&AppliedHistory) -> T) -> T {
-        work(&self.lock().marks)
+        work(&self.lock().applied_history)
     }
 
     pub(super) fn counts(&self) -> &CountCache {
@@ -106,7 +106,7 @@ impl KeyspaceMirror {
     }
 
     fn lock(&self) -> MutexGuard<'_, CachedState> {
-        self.known.lock().expect("no holder panics")
+        self.state.lock().expect("no holder panics")
     }
 
     /// Sends `command` to another node, without retrying.
@@ -141,7 +141,7 @@ impl KeyspaceMirror {
     }
 
     /// Returns the latest head that this node has seen, which may be stale.
-    pub fn known(&self) -> Option<Head> {
+    pub fn cached_head(&self) -> Option<Head> {
         self.lock().head().cloned()
     }
 
@@ -161,23 +161,23 @@ impl KeyspaceMirror {
     pub fn update(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<LogBatch>>) {
         let size = self.tail_size();
         let now = self.host().now();
-        let mut known = self.lock();
-        let has_advanced = known.head().is_some_and(|known| known.revision < head.revision);
+        let mut state = self.lock();
+        let has_advanced = state.head().is_some_and(|cached| cached.revision < head.revision);
         // Update the subscriptions under the lock, so that a stream which sees the new head also finds its watchers
         // woken.
-        let lineage = known.lineage(before, head);
+        let lineage = state.lineage(before, head);
         match lineage {
             Lineage::Outdated => return,
             Lineage::New => {
                 self.subscriptions.restart(head.revision);
-                known.reset(head, now);
+                state.reset(head, now);
             }
             Lineage::Same => {
                 self.subscriptions.advance(head.revision, &batches);
-                known.advance(head, batches, size, now);
+                state.advance(head, batches, size, now);
             }
         }
-        drop(known);
+        drop(state);
         if has_advanced || lineage == Lineage::New {
             self.advanced.notify_waiters();
         }
@@ -186,17 +186,17 @@ impl KeyspaceMirror {
     /// Waits up to `timeout` for a head with a revision after `revision`, or with another generation.
     pub async fn wait_for_revision_after(&self, revision: i64, timeout: Duration) {
         let advanced = self.advanced.notified();
-        if self.known().is_none_or(|head| head.revision <= revision) {
+        if self.cached_head().is_none_or(|head| head.revision <= revision) {
             self.host().with_timeout(timeout, advanced).await;
         }
     }
 
     /// Reads the head linearizably: the read begins after this call. Concurrent calls share one read.
-    pub async fn sync(&self) -> Result<Head, Error> {
-        let begun_before = self.syncs_begun.load(SeqCst);
-        let mut last = self.last_sync.lock().await;
+    pub async fn sync_head(&self) -> Result<Head, Error> {
+        let begun_before = self.head_reads_started.load(SeqCst);
+        let mut last = self.last_head_read.lock().await;
         if last.0 <= begun_before {
-            let number = self.syncs_begun.fetch_add(1, SeqCst) + 1;
+            let number = self.head_reads_started.fetch_add(1, SeqCst) + 1;
             let result = Box::pin(self.read_head()).await;
             *last = (number, result.and_then(Head::ensure_open));
         }
@@ -211,9 +211,9 @@ impl KeyspaceMirror {
         loop {
             let (before, end) = {
                 let now = self.host().now();
-                let mut known = self.lock();
-                known.begin_head_read(now);
-                (known.head().cloned(), known.tail.end)
+                let mut state = self.lock();
+                state.begin_head_read(now);
+                (state.head().cloned(), state.tail.end)
             };
             let mut rows = Vec::new();
             let mut has_all = false;
@@ -249,49 +249,49 @@ impl KeyspaceMirror {
 
     /// Returns whether the cached tail has an event in `range` after the applied revision of `head`.
     pub fn has_recent_event(&self, range: &KeyRange, head: &Head) -> bool {
-        let known = self.lock();
-        known.has_generation_of(head) && known.tail.has_event(range, head.applied)
+        let state = self.lock();
+        state.has_generation_of(head) && state.tail.has_event(range, head.applied)
     }
 
-    pub fn has_cached(&self, key: &[u8]) -> bool {
+    pub fn has_cached_key(&self, key: &[u8]) -> bool {
         self.lock().tail.has_key(key)
     }
 
     /// Returns the contents of `key` at the revision of `head`, if they are cached.
     pub fn cached_key(&self, key: &[u8], head: &Head) -> Option<KeyValue> {
-        let known = self.lock();
-        known.tail.key_at(key, head.revision).filter(|_| known.has_generation_of(head))
+        let state = self.lock();
+        state.tail.key_at(key, head.revision).filter(|_| state.has_generation_of(head))
     }
 
     /// Caches `kv`, which must be the contents of its key at the revision of `head`.
-    pub fn cache(&self, kv: &KeyValue, head: &Head) {
-        let (size, mut known) = (self.tail_size(), self.lock());
+    pub fn cache_key(&self, kv: &KeyValue, head: &Head) {
+        let (size, mut state) = (self.tail_size(), self.lock());
         // Compare the whole head, not just the generation: after a recovery, a revision can be reused for other events.
-        if known.head() == Some(head) {
-            known.tail.cache_key(kv, head.revision, size);
+        if state.head() == Some(head) {
+            state.tail.cache_key(kv, head.revision, size);
         }
     }
 
     /// Returns whether the cached tail contains the log row that follows `revision`.
-    pub fn has_in_tail(&self, revision: i64, head: &Head) -> bool {
-        let known = self.lock();
-        known.has_generation_of(head) && !known.tail.rows_after(revision, 1).is_empty()
+    pub fn has_cached_log_after(&self, revision: i64, head: &Head) -> bool {
+        let state = self.lock();
+        state.has_generation_of(head) && !state.tail.rows_after(revision, 1).is_empty()
     }
 
     /// Calls `work` with the cached log replays of recent range reads. They are evicted together with the cache of
     /// older log rows, so this counts as a use of that cache.
     pub fn with_overlays<T>(&self, work: impl FnOnce(&mut OverlayCache) -> T) -> T {
-        let (now, mut known) = (self.host().now(), self.lock());
-        known.history.used_at = now;
-        work(&mut known.overlays)
+        let (now, mut state) = (self.host().now(), self.lock());
+        state.history.used_at = now;
+        work(&mut state.overlays)
     }
 
     /// Returns about one page of the log rows after `revision` from the cached tail, or `None` if the tail lacks the
     /// first of them.
     pub fn cached_log(&self, revision: i64, head: &Head) -> Option<Vec<Arc<LogBatch>>> {
-        let known = self.lock();
-        let batches = known.tail.rows_after(revision, self.limits().part_bytes);
-        (known.has_generation_of(head) && !batches.is_empty()).then_some(batches)
+        let state = self.lock();
+        let batches = state.tail.rows_after(revision, self.limits().part_bytes);
+        (state.has_generation_of(head) && !batches.is_empty()).then_some(batches)
     }
 
     /// Returns one or more contiguous log rows, starting with the row that contains the revision after `revision`. That
@@ -322,9 +322,9 @@ impl KeyspaceMirror {
             }
             batches.push(batch);
         }
-        let mut known = self.lock();
-        if known.has_generation_of(head) {
-            known.history.add(epoch, &batches, self.tail_bytes());
+        let mut state = self.lock();
+        if state.has_generation_of(head) {
+            state.history.add(epoch, &batches, self.tail_bytes());
         }
         if batches.is_empty() { Err(Cause::Compacted.into()) } else { Ok(batches) }
     }
@@ -332,10 +332,10 @@ impl KeyspaceMirror {
     /// Looks up the log rows after `revision` in the cache of older rows. On a miss, returns the cache's current epoch
     /// as the error.
     fn lookup_history(&self, revision: i64, head: &Head) -> Result<Vec<Arc<LogBatch>>, u64> {
-        let (now, mut known) = (self.host().now(), self.lock());
-        known.history.used_at = now;
-        let batches = known.history.rows_after(revision, self.limits().part_bytes);
-        if known.has_generation_of(head) && !batches.is_empty() { Ok(batches) } else { Err(known.history.epoch) }
+        let (now, mut state) = (self.host().now(), self.lock());
+        state.history.used_at = now;
+        let batches = state.history.rows_after(revision, self.limits().part_bytes);
+        if state.has_generation_of(head) && !batches.is_empty() { Ok(batches) } else { Err(state.history.epoch) }
     }
 
     /// Frees the cache of older log rows if no reader has used it recently.
@@ -350,11 +350,11 @@ impl KeyspaceMirror {
         let key = self.rows.part(batch.row.after, batch.row.commits, number);
         let _reading = self.read_queues.acquire_log_read().await;
         let epoch = {
-            let (now, mut known) = (self.host().now(), self.lock());
-            known.history.used_at = now;
-            match known.history.part(&key) {
+            let (now, mut state) = (self.host().now(), self.lock());
+            state.history.used_at = now;
+            match state.history.part(&key) {
                 Some(part) => return Ok(part),
-                None => known.history.epoch,
+                None => state.history.epoch,
             }
         };
         let part = LogBatch::decode(self.storage().get(key.clone()).await?.ok_or(Cause::Compacted)?)?;
@@ -399,10 +399,10 @@ impl KeyspaceMirror {
     /// an error, so it must be harmless at any later time while `sequencer` remains the applier.
     pub async fn write_fenced(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Error> {
         match self.storage().transact(self.fenced_program(sequencer, writes), SpacePolicy::Free).await {
-            Ok(ran) if ran.conditions_held => Ok(()),
+            Ok(result) if result.conditions_held => Ok(()),
             Ok(_) => Err(Cause::Deposed.into()),
-            Err(why) if why.may_have_happened() => Err(Error::unavailable("a shard did not answer in time")),
-            Err(why) => Err(why),
+            Err(error) if error.may_have_happened() => Err(Error::unavailable("a shard did not answer in time")),
+            Err(error) => Err(error),
         }
     }
 }
