@@ -10,8 +10,9 @@ use matrixkv::cli::{
 };
 use matrixkv_ctl as ctl;
 
-// The engine unwinds out of redb when a read hits a page that is not cached. Only the binary enforces this, not the
-// libraries, because a program that only uses the client must compile with any panic strategy.
+// The storage engine aborts a redb read that needs an uncached page by unwinding, so panics must unwind. Only the
+// binary enforces this, not the libraries, because a program that only uses the client must compile with any panic
+// strategy.
 #[cfg(not(panic = "unwind"))]
 compile_error!(
     "MatrixKV needs `panic = \"unwind\"`: a node would abort at its first read of a page that is not cached"
@@ -26,8 +27,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// 101 at the earliest.
 #[used]
 #[allow(unsafe_code, reason = "only the loader can call a function before the allocator starts")]
-// SAFETY: `.init_array` holds pointers to such functions. This one makes a single system call, and does not depend on
-// the Rust runtime.
+// SAFETY: `.init_array` holds pointers to `extern "C"` functions that the loader calls at startup. This one makes a
+// single system call, and does not depend on the Rust runtime.
 #[cfg_attr(not(target_vendor = "apple"), unsafe(link_section = ".init_array.00100"))]
 static EARLY_CONSTRUCTOR: extern "C" fn() = disable_huge_pages;
 

@@ -89,7 +89,8 @@ fn report(outcome: Result<String, String>) -> ExitCode {
 }
 
 fn create_authority(dir: &Path) -> Result<PathBuf, String> {
-    // Check for the certificate too: the key of a CA that is in use may be stored elsewhere.
+    // Refuse if either file exists. The certificate alone shows that a CA is in use, since its key may be stored
+    // elsewhere.
     if let Some(path) = ["ca.key", "ca.crt"].map(|name| dir.join(name)).iter().find(|path| path.exists()) {
         return Err(format!("{} exists: with another authority all certificates would be worthless", path.display()));
     }

@@ -7,7 +7,8 @@ use matrixkv_base::config::{LoadedConfig, Sources, Warning};
 
 use super::data_dir;
 
-/// The flags that set keys. clap does not read their variables, so that `config check` can tell the two apart.
+/// The flags that set configuration keys. The matching environment variables are not read by clap, so that
+/// `config check` can report whether a value came from a flag or from a variable.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ConfigFlags {
     /// The name or IP address at which others reach this node, on the ports 8080 to 8085 and 6379 [env: MATRIXKV_HOST]

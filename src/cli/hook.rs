@@ -23,7 +23,8 @@ use matrixkv_env::{
 };
 use matrixkv_node::StopSignal;
 
-/// The interval of the check that breaks connections whose link has been cut for too long.
+/// The interval at which connections are checked, and closed if an injected network partition has blocked them for too
+/// long.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Fails unless `address` is a loopback address, because any client of the hook can disrupt the node.

@@ -88,7 +88,8 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
     let path = if is_file { given.to_owned() } else { given.join("store.redb") };
     let disk = new_disk();
     let dir = path.parent().expect("it is a file");
-    // Check this first, so that nothing is created in a directory that does not belong to a node.
+    // Check that the store file exists before taking the lock, so that no lock file is created in a directory that does
+    // not belong to a node.
     if !path.is_file() {
         return Err(format!("{} holds no node's data: there is no store.redb in it", dir.display()));
     }

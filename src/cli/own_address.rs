@@ -36,9 +36,11 @@ pub async fn address_warning(config: &Config) -> Option<String> {
         return None;
     }
     let found = join_all(peers.iter().map(|peer| resolve(peer))).await;
-    // Skip this check if the node's own name did not resolve in time, since its machine is then unknown.
+    // Warn if this node is a plain store although it runs on the machine of a listed peer. Skip the check if the node's
+    // own name did not resolve in time, since its machine is then unknown.
     if is_store && !own.is_empty() {
-        // A host with its own distinct address may be a deliberate second node on the machine of a Prophet member.
+        // Compare peers with all of this machine's addresses only if the node's own name is loopback. A node with a
+        // distinct address may be a deliberate second node on the machine of a Prophet member.
         let is_local = |ip: &IpAddr| !ip.is_loopback() && std::net::UdpSocket::bind((*ip, 0)).is_ok();
         let is_own = |ip: &IpAddr| own.contains(ip) || own.iter().all(IpAddr::is_loopback) && is_local(ip);
         if let Some((peer, _)) = peers.iter().zip(&found).find(|(_, ips)| ips.iter().any(is_own)) {

@@ -203,7 +203,7 @@ async fn run(
         let opened = hook::open(env.clone().into_platform(), links, address, &options.config, stopped.clone()).await;
         opened.map_err(|error| format!("--fault-hook: {error}"))?;
     }
-    // Run this on the main thread, which none of the node's system calls can block.
+    // Poll the node's future on the main thread, where none of the node's blocking system calls can stall it.
     let running =
         AssertUnwindSafe(matrixkv_server::run(env.clone().into_platform(), options, stopped.clone())).catch_unwind();
     let panicked = tokio::select! {

@@ -1,5 +1,5 @@
-//! Handles SIGINT and SIGTERM, so that a backup can abort its upload and remove its marker files before the process
-//! exits.
+//! Handles SIGINT and SIGTERM, so that a backup can abort its upload and remove the files that mark it as running
+//! before the process exits.
 
 use std::{io, process, sync::OnceLock, time::Duration};
 
@@ -10,7 +10,7 @@ use super::CommandStatus;
 
 /// How long cleanup may take after a signal. The process then exits even if it is blocked on backup storage.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// The grace period for a command that still has work to do after the signal. Docker sends SIGKILL after ten seconds.
+/// The longest time that a command may keep working after SIGINT or SIGTERM. Docker sends SIGKILL after ten seconds.
 pub(super) const GRACE_PERIOD_MAX: Duration = Duration::from_secs(9);
 
 static CAUGHT_SIGNAL: OnceLock<Signal> = OnceLock::new();

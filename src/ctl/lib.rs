@@ -1,8 +1,35 @@
 //! `matrixkv ctl`: the command-line client, which talks to a cluster over HTTP.
 //!
-//! Exit codes: 0 done, 1 not done (or `verify` found differences), 2 the command line is wrong, 3 the outcome of a
-//! write is unknown, 4 the key, shard, store or member does not exist, 5 the cluster is not healthy, 6 no node can be
-//! reached, 7 a lock was lost.
+//! # Example: `matrixkv ctl drain node3`
+//!
+//! ```text
+//! GET  /version     is the cluster new enough for this build?
+//! GET  /stores      node3 is store 7
+//! POST /operators   drain store 7
+//! GET  /shards      repeated until no shard has a replica on store 7
+//! ```
+//!
+//! 1. **Parse.** The `matrixkv` binary parses the command line into [`CtlArgs`], and calls [`ctl()`].
+//! 2. **Connect.** `connect_and_run` loads the TLS files and the token, and picks the node on this machine if there is
+//!    no `--node`. It fails if the cluster's version is too old, and otherwise calls `run`, which dispatches on the
+//!    [`CtlCommand`].
+//! 3. **Resolve.** `AdminClient::run_store_command` looks up the name `node3` in `/stores`. With the store's id it
+//!    builds the request, `Admin::Drain`, and a `Goal`: the cluster state that shows that the request has taken effect.
+//! 4. **Send.** `run_command` posts the request, and retries while Prophet has no leader. If the response is lost, the
+//!    request is not sent again, because a delayed copy could undo a later command.
+//! 5. **Wait.** `poll_goal` checks the goal until the store is empty, and reports progress on standard error. If
+//!    `--wait` expires first, it prints Prophet's explanation for a shard that has not moved.
+//! 6. **Report.** The result is printed through [`out`], as text or as JSON. The command returns a `CommandStatus`,
+//!    which [`ctl()`] turns into the exit code.
+//!
+//! Commands that only show something, such as `ctl stores`, skip steps 3 to 5: they pass the response of a `GET` to a
+//! function in `show`.
+//!
+//! # Exit codes
+//!
+//! 0 done, 1 not done (or `verify` found differences), 2 the command line is wrong, 3 the outcome of a write is
+//! unknown, 4 the key, shard, store or member does not exist, 5 the cluster is not healthy, 6 no node can be reached, 7
+//! a lock was lost.
 
 #![allow(
     clippy::disallowed_methods,
@@ -110,6 +137,7 @@ pub(crate) enum CommandStatus {
     Done,
     Failed,
     Usage,
+    /// A write may or may not have been applied.
     Unknown,
     NotFound,
     Unhealthy,
@@ -151,7 +179,8 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
         backup.check_at()?;
         backup.check_directory()?;
     }
-    // Read the token only after waiting for the time of day, since its file may be replaced in the meantime.
+    // For a backup with `--at`, check the destination and then wait for the time of day. Do this before reading the
+    // token, since the token's file may be replaced during the wait.
     if let CtlCommand::Backup(backup @ BackupArgs { at: Some(At::Daily(time)), .. }) = &args.command {
         let tried = crate::runtime()
             .block_on(async { series::try_place(&RealEnv::connected(None, None).into_platform(), backup) });
@@ -164,8 +193,8 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
     // A cluster without users accepts an empty token, so mention an empty token file only if the command fails.
     let empty_file =
         args.token.as_deref().and_then(|given| given.strip_prefix("file:")).filter(|_| token.as_deref() == Some(""));
-    // Allow a trailing comma, but reject an empty list. Otherwise an unset shell variable would select the node on this
-    // machine.
+    // Allow a trailing comma in `--node`, but reject an empty value. Otherwise `--node "$UNSET"` would silently select
+    // the node on this machine.
     let given = args.node.iter().enumerate().filter(|(index, node)| *index == 0 || !node.trim().is_empty());
     let given = given.map(|(_, node)| values::node(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
     if let CtlCommand::User { command } = &args.command

@@ -20,8 +20,8 @@ use super::{
 };
 use crate::values;
 
-/// The command gets the TTL divided by this value to exit after SIGTERM. The client considers a lock lost a tenth of
-/// its TTL before it expires, so this is half of that margin.
+/// When the lock is lost, the command gets the TTL divided by this value to exit after SIGTERM. The client treats a
+/// lock as lost when a tenth of its TTL is still left, so the command has half of that margin.
 const GRACE_TTL_DIVISOR: u32 = 20;
 /// The timeout of the initial connectivity check, and of the first read before a lock attempt.
 const CONNECT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);

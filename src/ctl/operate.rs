@@ -38,8 +38,8 @@ const OPERATOR_START_TIMEOUT: Duration = Duration::from_secs(3);
 enum Delivery {
     Accepted,
     NotSent,
-    /// The request may be stuck in a paused node and arrive at any time. It must not be resent: the second copy would
-    /// let `ctl` succeed, and the first could then undo a later command.
+    /// The request may be stuck in a paused node, and may still arrive at any time. It must not be resent: `ctl` would
+    /// succeed through the second copy, and the delayed first copy could then undo a later command.
     Unknown,
 }
 
@@ -131,8 +131,8 @@ impl AdminClient<'_> {
                     self.env.sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                // The goal was already met before the request, so polling cannot tell whether the command is still in
-                // flight.
+                // The outcome is unknown, and the cluster was already in the desired state before the request. Polling
+                // for that state cannot show whether the command is still in flight, so report the unknown outcome.
                 Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) if was_reached => {
                     return print_done(response, Vec::new());
                 }
@@ -270,13 +270,15 @@ impl AdminClient<'_> {
                             eprintln!("matrixkv: {pending_reason}; the command may still take effect");
                             return GoalWaitResult::Finished(CommandStatus::Unknown);
                         }
-                        // Prophet considered the command done already, since its view lags by a heartbeat, or it has
-                        // forgotten the command, since a new leader starts without operators.
+                        // Prophet started no operator, so send the command again. Either Prophet considered it done
+                        // already, because its knowledge of the shard lags by a heartbeat, or a new Prophet leader has
+                        // lost the operator.
                         OperatorLookup::Absent if self.env.now().since(began) > OPERATOR_START_TIMEOUT => {
                             return GoalWaitResult::ShardChanged;
                         }
-                        // A store command has no operator that would show whether Prophet accepted it. Resending it
-                        // could undo a later command from another administrator.
+                        // A command on a whole store, such as a drain, has no operator that would show whether Prophet
+                        // accepted it. Report an unknown outcome, since resending it could undo a later command from
+                        // another administrator.
                         OperatorLookup::Pending
                             if delivery != Delivery::Accepted
                                 && self.env.now().since(began) > OPERATOR_START_TIMEOUT
@@ -300,7 +302,8 @@ impl AdminClient<'_> {
                     eprintln!("matrixkv: the command may take effect, but its progress cannot be seen: {message}");
                     return GoalWaitResult::Finished(CommandStatus::Unknown);
                 }
-                // Do not count a denial as a failure, or the wait would end before the node can learn a new token.
+                // Do not count an authorization error as a failed poll. The node may not have learned of a new token
+                // yet, and the wait must not end before it can.
                 Err(FetchError { message, is_denied: true }) => message,
                 Err(FetchError { message, .. }) => {
                     if let Some(shard) = goal.shard()
@@ -336,7 +339,8 @@ impl AdminClient<'_> {
         }
         let age_max = self.env.now().since(began).as_millis() as u64;
         let ours = recent.into_iter().find(|operator| {
-            // A replaced operator belongs to an earlier command, which the current one superseded.
+            // Skip an operator with the outcome `Replaced`. It belongs to an earlier command, which the current one
+            // superseded.
             let is_earlier = parse_outcome(operator) == OperatorOutcome::Replaced;
             operator.age_ms <= age_max && !is_earlier && operator.kind == "admin" && operator.shard == shard
         });

@@ -26,8 +26,8 @@ const STAT_FOREGROUND_GROUP: usize = 5;
 /// A running command and its descendants.
 pub(super) struct ProcessTree {
     root: Pid,
-    /// The descendants that this process had before it started the command, such as those of a shell that it replaced
-    /// with `exec`.
+    /// The PIDs of the descendants that this process already had before it started the command. A shell that starts
+    /// this program with `exec` leaves its own children behind, for example.
     preexisting: BTreeSet<i32>,
 }
 

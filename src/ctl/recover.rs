@@ -76,8 +76,8 @@ impl RecoveryImpact {
         if self.recovered_ranges.is_empty() {
             return print_line!("no transaction is torn");
         }
-        // Reads count too, because the commit record is stored in the shard of a transaction's first key, even if that
-        // key is only read.
+        // Warn about transactions that only read a lost key too. A transaction's commit record is stored in the shard
+        // of its first key, even if that key is only read.
         print_line!("these transactions may be torn, so that only some of their writes remain, also on other keys:");
         self.recovered_ranges.iter().for_each(|keys| print_line!("  those that read or wrote a key {}", describe_range(keys)));
         print_line!(
@@ -178,8 +178,8 @@ impl AdminClient<'_> {
         }
     }
 
-    /// Tells Prophet to give up the `lost` stores, and retries until it has accepted. If Prophet lost its own quorum
-    /// with the nodes in `lost_nodes`, a surviving member first continues alone.
+    /// Tells Prophet to give up the `lost` stores, and retries until it has accepted. First reports `lost_nodes`: if
+    /// Prophet lost its own quorum with them, that makes a surviving member continue alone.
     async fn give_up(&self, lost: &[StoreRef], lost_nodes: Lost) -> Result<(), String> {
         let mut commands = vec![("/prophet", json(lost_nodes), None)];
         commands.extend(lost.iter().map(|store| ("/operators", json(Admin::GiveUp { store: store.id }), Some(store))));
@@ -273,7 +273,8 @@ fn print_preview(preview: &Recovery) {
     }
 }
 
-/// Prints the keys in healthy shards that are locked by a transaction whose commit record is in a recovered shard.
+/// Prints the keys that may lose a write although their own shard keeps its quorum. They are locked by a transaction
+/// whose commit record is in a shard that has lost its quorum.
 fn print_locked_keys(preview: &Recovery, verb: &str) {
     if !preview.locked_keys.is_empty() {
         print_line!(
@@ -301,8 +302,8 @@ fn print_quarantined_files(preview: &Recovery, impact: &RecoveryImpact) {
     impact.recovered_ranges.iter().for_each(|keys| {
         print_line!("  they may have the only copy of acknowledged writes to the keys {}", describe_range(keys));
     });
-    // If Prophet keeps its quorum, a node that quarantined its files has already registered a new store. `take-back`
-    // cannot put the old store's files back after that.
+    // Suggest `take-back` only if Prophet has lost its quorum. Otherwise a node that quarantined its files has already
+    // registered a new store, after which the old store's files cannot be put back.
     if !preview.prophet_keeps_majority {
         print_line!(
             "  if they are whole, `matrixkv take-back` on a stopped node loses no write; not after this recovery"

@@ -49,7 +49,8 @@ impl AdminClient<'_> {
     async fn await_decision(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored, String> {
         let deadline = self.env.now() + self.timeout;
         let mut restore: Restored = self.get("/restored").await?;
-        // Stay idempotent: a script may rerun the command after the restore is decided.
+        // Do not send the confirmation again if the restore is already decided, so that a script can safely rerun the
+        // command.
         let is_given_up = |name: &String| {
             restore.given_up.iter().any(|store| store.name == *name || store.store_id.to_string() == *name)
         };

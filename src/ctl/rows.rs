@@ -174,8 +174,8 @@ struct RowParser<'a> {
     /// The line number of the first row, if that row has no value and is the only row so far. Such a row may be a
     /// title.
     possible_title_line: Option<usize>,
-    /// Whether the file has had escaped rows. This stays set after the line that closes a block of such rows, since
-    /// `ctl scan` prints later pages without escapes where it can.
+    /// Whether the file has had a block of rows with backslash escapes, which shows that a MatrixKV tool wrote it. This
+    /// stays set after the block ends, since `ctl scan` prints later pages without escapes where it can.
     has_escaped_rows: bool,
     /// The line number of the header with which `ctl scan` opened a block of escaped rows, until the line that closes
     /// the block is seen.
@@ -329,8 +329,8 @@ impl<'a> RowParser<'a> {
             SWAPPED_COLUMNS_ERROR,
         )?;
         let is_header = is_header(key, value);
-        // A spreadsheet saves a title as a row with empty cells next to it. In a list of keys without values, by
-        // contrast, the next row has no value either.
+        // Detect a title row: a first row without a value, followed by a row with one. That is how a spreadsheet saves
+        // a title. In a list of keys without values, by contrast, the next row has no value either.
         let title = self.possible_title_line.take();
         if is_first && value.trim_matches('\t').is_empty() {
             self.possible_title_line = Some(self.row_line);

@@ -44,8 +44,8 @@ async fn check_replication(client: &Client<Platform>) -> Result<CommandStatus, C
 
 async fn run(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> Result<Verified, CommandStatus> {
     request_verify(client, Some(Verify::default())).await?;
-    // A store is settled once all its remaining corruption is in keys that cannot be repaired. Its report lists only
-    // the first such keys, so with more of them the wait ends by timeout.
+    // Stop waiting for a store once all its remaining corruption is in keys that cannot be repaired. Its report lists
+    // only a limited number of such keys, so if there are more, the wait ends by timeout.
     let is_settled = |store: &VerifiedStore| store.damaged == store.lost_keys.len() as u64;
     let verified = wait(env, client, is_settled).await?;
     if !delete_lost || verified.stores.iter().all(|store| store.lost_keys.is_empty()) {

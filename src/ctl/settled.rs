@@ -268,7 +268,8 @@ fn check_balance(shards: &[Shard], stores: &[&Store], placement: &PlacementSetti
         Some(format!("store {} has {} {what}; the average of its peers is {average:.0}", off.store_id, count(off)))
     };
     let replicas = placement.replica_balance_groups(stores).iter().find_map(|group| check(group, &held, "replicas"));
-    // Compare leader counts by disk too, since a store with a small or full disk has fewer replicas that could lead.
+    // Compare leader counts only among stores with similar disks, since a store with a small or full disk has fewer
+    // replicas that could lead.
     replicas.or_else(|| {
         placement
             .group_by_capacity(&placement.preferred_leader_stores(stores), stores)

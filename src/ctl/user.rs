@@ -179,8 +179,8 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: UserCommand) 
             let done = format!("{name} is removed");
             print_done(send(env, nodes, Change::Remove { name }).await, done)
         }
-        // Reject the name of a restore's temporary administrator. Prophet skips its safety checks for a first user of
-        // that name, and the next restore would remove it.
+        // Reject the name that `ctl restore` uses for its temporary administrator. Prophet skips its safety checks for
+        // a first user of that name, and the next restore would remove the user.
         UserCommand::Add { name, .. } if name == matrixkv_base::types::User::RESTORE_ADMIN => {
             usage_error(&format!("the name {name} is reserved for `ctl restore`; choose another one"))
         }

@@ -5,7 +5,7 @@ use std::{
     path::{self, Path, PathBuf},
 };
 
-/// Marker files that Docker and Podman create in every container.
+/// Files that Docker and Podman create in every container.
 const CONTAINER_MARKERS: [&str; 2] = ["/.dockerenv", "/run/.containerenv"];
 
 /// The reason why the files in a directory are not durable.

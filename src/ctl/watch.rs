@@ -126,8 +126,8 @@ fn on_signal(env: &Platform) -> impl Future<Output = ()> {
 /// Exits silently when the reader of standard output closes the pipe. The next write would detect that too, but there
 /// may never be one.
 async fn exit_on_closed_pipe() {
-    // Registering fails for a regular file, which cannot be polled. Use the unchecked constructor, because the checked
-    // one would make the pipe non-blocking.
+    // Wait for an error on standard output, which is how a closed pipe shows. Registering it fails for a regular file,
+    // which cannot be polled. Use the unchecked constructor, because the checked one would make the pipe non-blocking.
     if let Ok(output) = stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked)
         && output.ready(Interest::ERROR).await.is_ok()
     {

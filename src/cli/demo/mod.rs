@@ -24,7 +24,7 @@ const NODES: u16 = 4;
 /// The default number of replicas per shard.
 const REPLICAS: usize = 3;
 const HTTP_PORT: u16 = 8080;
-/// The base of the internal ports. Those of node `i` are offsets from this port plus `10 * i`.
+/// The base of the demo's internal ports. The ports of node `i` are small offsets from this port plus `10 * i`.
 const INTERNAL_PORT_BASE: u16 = 18_080;
 /// The offset of a node's Redis port from the base of its internal ports.
 const REDIS_PORT_OFFSET: u16 = 6;

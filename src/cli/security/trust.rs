@@ -109,8 +109,8 @@ impl CallerFilter for TrustedCallers {
     }
 
     fn is_container(&self, caller: IpAddr) -> bool {
-        // Exclude the network's first address, which Docker assigns to its host. The routing table would show that
-        // gateway for only one of several networks.
+        // The network's first address is not a container: Docker assigns it to the host, as the gateway. It is not
+        // looked up in the routing table, which lists the gateway of only one of several networks.
         let first_host = |network: IpNet| network.hosts().find(|host| *host != network.network());
         self.container_network_of(caller).is_some_and(|network| first_host(network) != Some(caller))
     }
@@ -135,9 +135,9 @@ impl fmt::Display for TrustedCallers {
     }
 }
 
-/// Returns whether `address` is private under RFC 1918 or RFC 4193. Link-local addresses do not count. Every interface
-/// has the subnet fe80::/64, including the `veth` interfaces of the Docker host, so a container with host networking
-/// would admit the LAN.
+/// Returns whether `address` is private under RFC 1918 or RFC 4193. Link-local addresses do not count, because every
+/// interface has the subnet fe80::/64. A container with host networking sees the host's `veth` interfaces, and would
+/// then trust that subnet and thus the whole LAN.
 fn is_private(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => address.is_private(),

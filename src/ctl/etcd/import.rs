@@ -38,7 +38,8 @@ struct SourceState {
 
 impl SourceState {
     async fn read(source: &Source) -> Result<SourceState, Failure> {
-        // Read the leases first, so that the list includes every lease that still has keys at the revision.
+        // Read the leases before the revision. In the other order, a lease that expired between the two reads would be
+        // missing from the list, although its keys still exist at the revision.
         let leases = source.leases().await?;
         Ok(SourceState { revision: source.revision().await?, leases })
     }

@@ -26,7 +26,7 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time within which a client must read a response while other calls are waiting for memory.
 const SHORTAGE_UNREAD_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// One connection may use the memory for responses divided by this number.
+/// A connection's share of the node's memory for responses is that memory divided by this number.
 const SHARE_DIVISOR: usize = 4;
 
 /// The unread responses of one connection, and the connection's share of the response memory.

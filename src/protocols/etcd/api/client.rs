@@ -40,8 +40,8 @@ pub struct Responses {
     buffer: BytesMut,
 }
 
-/// Returns the status for a failed connection, after which a write may have been applied. Servers use the same code,
-/// `UNKNOWN`, only for locks and elections.
+/// Returns the status for a failed connection, after which a write may or may not have been applied. Its code is
+/// `UNKNOWN`, which a server itself sends only for errors of locks and elections.
 fn connection_error(error: impl Display) -> Status {
     Status::new(Code::UNKNOWN, format!("the connection has failed: {error}"))
 }

@@ -37,7 +37,7 @@ const DEFAULT_TTL: i64 = 60;
 /// The delay before a failed read or withdrawal is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// etcd's enum values for compare targets, compare results, sort orders and sort targets.
+/// The `CREATE` target of a compare. This constant and the following ones are values of etcd's protobuf enums.
 const COMPARE_CREATE: i32 = 1;
 const COMPARE_MOD: i32 = 2;
 const COMPARE_GREATER: i32 = 1;
@@ -78,7 +78,7 @@ pub(crate) async fn campaign(
             () = sender.closed() => Err(Status::DEADLINE_EXCEEDED),
             // Keep the key on shutdown, so that the client keeps its place when it retries on another node.
             () = session.cache().host().stopped() => return drop(sender.send(Err(Status::STOPPED))),
-            // The caller of this function enforces the deadline, as it does for any other call.
+            // Pass no deadline: the caller of `campaign` already enforces it, as it does for every unary call.
             outcome = guard_stream(&session, CallOptions { deadline: None, ..options }) => outcome.map(|()| 0),
             revision = session.wait_until_leader(&mut candidate) => revision,
         };
@@ -250,8 +250,8 @@ impl Session {
                 let is_taken_over = read.first_kv_of(1).is_some_and(|kv| kv.mod_revision != candidate.written_revision);
                 return if is_taken_over { self.rewrite_leader_key(candidate).await } else { Ok(read.revision()) };
             };
-            // The key does not lead yet, so no earlier call has been told that it does, though such a call may still be
-            // waiting too.
+            // Another candidate is still ahead of this key, so no earlier call with the same lease can have been told
+            // that it has won. Such a call may still be waiting, though.
             candidate.is_first_to_lead = true;
             if predecessor_subscription.as_ref().is_some_and(|watched| watched.range == predecessor) {
                 probe!(Etcd, "a candidate for an etcd lock waits");
@@ -263,9 +263,9 @@ impl Session {
         }
     }
 
-    /// Rewrites the key of a candidate that has become the leader, after a later call with the same lease has
-    /// overwritten the key. A call that gives up deletes the key only if its own write is still the latest, so the
-    /// rewrite keeps that later call from deleting it.
+    /// Writes the key of a winning candidate again, after a later call with the same lease has overwritten it. If that
+    /// later call gives up, it deletes the key only if its own write is still the latest. The rewrite therefore keeps
+    /// it from deleting the winner's key.
     async fn rewrite_leader_key(&self, candidate: &Candidate) -> Result<i64, Status> {
         let LeaderKey { key, rev, lease, .. } = &candidate.leader_key;
         let put = PutRequest { key: key.clone(), lease: *lease, ignore_value: true, ..PutRequest::default() };
@@ -274,11 +274,11 @@ impl Session {
         if response.succeeded { Ok(response.revision()) } else { Err(Status::SESSION_EXPIRED) }
     }
 
-    /// Parks `subscriptions` and runs `read`, so that any later change wakes their listener. Retries while the keyspace
-    /// is unavailable, such as during a failover.
+    /// Arms `subscriptions`, so that the next change in their ranges wakes their listener, and then runs `read`.
+    /// Retries while the keyspace is unavailable, such as during a failover.
     async fn park_and_read(&self, subscriptions: &[&Subscription], read: TxnRequest) -> Result<TxnResponse, Status> {
         loop {
-            // Park before the read, so that no change between the two is missed.
+            // Arm the subscriptions before the read, so that no change between the two is missed.
             for subscription in subscriptions {
                 subscription.try_park(i64::MAX);
             }
@@ -289,12 +289,13 @@ impl Session {
         }
     }
 
-    /// Deletes the key of a call that has given up, unless a later call has rewritten it. Retries until an outage is
-    /// over.
+    /// Deletes the candidate key of a `Lock` or `Campaign` call that has given up, unless a later call with the same
+    /// lease has rewritten the key. Retries for as long as the cluster is unavailable.
     async fn withdraw(&self, Candidate { leader_key, written_revision, is_first_to_lead }: &Candidate) {
         let mut remove = delete(&leader_key.key);
         if !is_first_to_lead {
-            // The current holder may have repeated its call, so delete the key only if an older candidate exists.
+            // The lock's current holder may have repeated its call, and giving up that second call must not release the
+            // lock. So delete the key only if an older candidate exists.
             let KeyRange { start, end } = candidates_range(&leader_key.name);
             let is_oldest =
                 Compare { result: COMPARE_GREATER, range_end: end.into(), ..is_created_at(&start.into(), leader_key.rev - 1) };

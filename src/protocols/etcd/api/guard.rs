@@ -13,8 +13,8 @@ use crate::{
 
 /// The interval at which a stream checks its login, and its node's contact with the cluster.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A stream with the `hasleader` header tests its node's contact with the cluster by reading the keyspace's head row,
-/// if the node has not read that row for this long.
+/// A stream with the `hasleader` header checks that its node can still reach the cluster by reading the keyspace's head
+/// (metadata) row. It does so once the node has not read that row for this long.
 const HEAD_AGE_MAX: Duration = Duration::from_secs(1);
 /// How long a stream that requires a leader waits for the cluster before it fails, so that its client tries another
 /// node. etcd uses the same timeout.
@@ -58,7 +58,7 @@ pub(crate) async fn guard_stream(session: &Session, options: CallOptions) -> Res
 
 /// Fails if this node has lost contact with the cluster. The same check ends streams and rejects new calls, so that a
 /// client whose stream was ended does not hang at the same node again. Contact is tested by reading the keyspace's head
-/// row. A read that fails fast, such as under overload, counts only if the failures persist.
+/// (metadata) row. A read that fails fast, such as under overload, counts only if the failures persist.
 pub(crate) fn require_leader(cache: &KeyspaceCache) -> Result<(), Status> {
     let host = cache.host();
     let unreachable_for = cache.unreachable_for();
@@ -68,7 +68,7 @@ pub(crate) fn require_leader(cache: &KeyspaceCache) -> Result<(), Status> {
     }
     let timeout = host.scale_timeout(LEADER_TIMEOUT);
     // Do not send the client away if stalled disks are the cause, because no other node could read the keyspace's head
-    // row either. The host needs time to detect a stall, so query it before the timeout has expired.
+    // (metadata) row either. The host needs time to detect a stall, so query it before the timeout has expired.
     let is_stall = host.is_quorum_stalled(&cache.rows.head(), timeout);
     if (is_isolated || unreachable_for >= timeout) && !is_stall { Err(Status::NO_LEADER) } else { Ok(()) }
 }

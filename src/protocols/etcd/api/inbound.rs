@@ -127,8 +127,8 @@ impl RequestReader {
         let frame = frame.map_err(|error| Status::invalid(format_args!("the request broke off: {error}")))?;
         let Ok(data) = frame.into_data() else { return Ok(false) };
         if self.buffer.len() + data.len() > Budget::UNCHARGED_BYTES {
-            // Release the old permits, or a stream whose buffer never fully drains would keep those for everything it
-            // has ever sent.
+            // Release the memory permits of earlier messages. Otherwise a stream whose buffer never becomes completely
+            // empty would hold permits for every byte that it has ever received.
             if self.buffer.len() <= Budget::UNCHARGED_BYTES {
                 self.permits.clear();
             }

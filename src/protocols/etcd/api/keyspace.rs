@@ -12,7 +12,8 @@ use crate::{
 /// A node's handle to one keyspace: its cache for reads, its write path, and its background task.
 pub(crate) struct Keyspace {
     writer: Arc<Writer>,
-    /// Ensures that the background task which [follows](follower::follow) the keyspace is started only once.
+    /// Ensures that the [background task](follower::follow) which keeps the keyspace's cache fresh and its leases
+    /// expiring is started only once.
     follower_started: Once,
 }
 
@@ -33,7 +34,8 @@ impl Keyspace {
         self.follower_started.is_completed()
     }
 
-    /// Starts the background task that follows the keyspace until the node stops, unless it is already running.
+    /// Starts the background task that keeps the keyspace's cache fresh and its leases expiring, unless it is already
+    /// running. The task runs until the node stops.
     pub fn follow(&self) {
         self.follower_started.call_once(|| {
             let writer = self.writer.clone();

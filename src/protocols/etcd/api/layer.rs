@@ -26,17 +26,17 @@ use crate::{
 
 /// The interval at which a node checks which shards it leads. The check is local, and sends no messages.
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval at which a leader scans the keyspaces for leases. A restore or an import can add leases without any
-/// etcd client.
+/// The interval at which a node that leads one of the layer's shards scans for keyspaces with leases. Scanning is
+/// needed because a restore or an import can add leases without any etcd client connecting.
 const LEASE_SCAN_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The etcd layer of a node. Every node has one, even without an etcd port, because a keyspace's writes and leases are
-/// handled by whichever node leads the shard that stores the keyspace's head row.
+/// handled by whichever node leads the shard that stores the keyspace's head (metadata) row.
 pub struct Layer {
     pub(crate) shared: Arc<SharedResources>,
     keyspaces: Mutex<BTreeMap<String, Arc<Keyspace>>>,
-    /// The size meters by keyspace name. They are separate from `keyspaces`, because each entry there takes a share of
-    /// the cache memory, which a keyspace that is only measured does not need.
+    /// The size meters by keyspace name. They are not stored in `keyspaces`, because every entry of that map reduces
+    /// the cache memory of the others, and a keyspace whose size is only measured needs no cache.
     meters: Mutex<BTreeMap<String, Arc<SizeMeter>>>,
     pub(crate) members: Members,
 }
@@ -96,7 +96,8 @@ impl Layer {
         Reply::encode_outcome(outcome.await)
     }
 
-    /// Hands the sequencers of a stopping node over to the new leaders of their shards.
+    /// Hands over the sequencers (the tasks that order each keyspace's writes) of this stopping node to the nodes that
+    /// now lead their shards.
     pub async fn hand_over(&self) {
         let running = self.all_keyspaces().into_iter().filter(|keyspace| keyspace.writer().has_sequencer());
         join_all(running.map(async |keyspace| handover::hand_over(keyspace.writer()).await)).await;
@@ -147,7 +148,8 @@ impl Layer {
         }
     }
 
-    /// Starts following each keyspace that has a lease, which keeps its sequencer running.
+    /// Starts the background task of each keyspace that has a lease, so that its leases expire even if no client
+    /// connects.
     pub async fn follow_leases(&self) -> Result<(), Error> {
         let names = self.shared.keyspace_names().await?;
         if !names.is_empty() {
@@ -161,13 +163,13 @@ impl Layer {
         Ok(())
     }
 
-    /// Chooses the keyspace for a user whose own keyspace appears unused: its own, or the default keyspace if it has
-    /// inherited that. An application that switches to a login must not find its keys gone, so no user may start a new
-    /// keyspace while the default keyspace has keys but no owner.
+    /// Chooses the keyspace for a user whose own keyspace appears unused. That is the default keyspace if
+    /// `ctl etcd give` has assigned it to the user, and otherwise the user's own. Fails while the default keyspace has
+    /// keys but no owner, because an application that starts to log in must not find its keys gone.
     ///
-    /// All nodes make the same choice, because it follows from the rows: `ctl etcd give` requires the user's keyspace
-    /// to be unused, and afterwards neither a sequencer nor an admin tool writes a first key to it. Older builds could
-    /// have done so, in which case the user keeps its own keyspace.
+    /// All nodes make the same choice, because it depends only on stored rows: `ctl etcd give` requires the user's own
+    /// keyspace to be unused, and nothing writes to that keyspace afterwards. Older builds may have written to it, in
+    /// which case the user keeps it.
     async fn resolve_unused_keyspace(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
         match self.shared.read_default_owner().await? {
             Some(owner) if *owner == own.cache().name => {

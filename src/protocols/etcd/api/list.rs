@@ -126,8 +126,8 @@ impl StreamedRange {
             let page = next_page(cache, &mut cursor, || {}).await?;
             let page_bytes: usize = page.iter().flatten().map(|kv| message::encoded_len(KVS_FIELD, kv)).sum();
             bytes += page_bytes;
-            // Check the page against the first pass before sending it, so that the client never gets the last byte of a
-            // wrong response.
+            // Before sending a page, check that the sizes still agree with those measured for the message's length
+            // prefix. The client must never receive the last byte of a wrong response.
             let is_last = keys + page.as_ref().map_or(0, Vec::len) == self.keys;
             let is_same = draft.view.head().await?.generation == self.generation
                 && if is_last { bytes == self.bytes } else { bytes < self.bytes };
@@ -174,8 +174,8 @@ async fn next_page(
     }
 }
 
-/// Waits for the memory for one chunk. The wait is finite, because connections that do not read their responses are
-/// eventually closed.
+/// Waits for the memory to send one chunk of a streamed range response. The wait ends eventually, because connections
+/// that hold memory by not reading their responses are closed.
 async fn wait_for_memory(cache: &KeyspaceCache, backlog: &Backlog) -> Permit<'static> {
     // Allow extra room for JSON, where base64 makes a page a third larger.
     let bytes = cache.limits().part_bytes / 2 * 3;

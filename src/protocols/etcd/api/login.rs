@@ -43,6 +43,7 @@ pub(crate) async fn caller(peer: &dyn Peer, headers: &HeaderMap) -> Result<Box<d
     // has no users.
     let (name, secret) = parse().unwrap_or_default();
     let caller = peer.sign_in(Some((&name, &secret))).await?;
-    // If the last user was removed, its client must not silently continue in the default keyspace.
+    // A cluster without users accepts any token. Reject a token that names a user anyway: after the last user was
+    // removed, its client must not silently continue in the default keyspace.
     if caller.user().is_empty() && !name.is_empty() { Err(Status::INVALID_TOKEN) } else { Ok(caller) }
 }

@@ -132,7 +132,8 @@ async fn quorum_status(
 ) -> Result<(StatusResponse, Option<String>), Status> {
     let head_key = RowKeys::for_keyspace(caller.keyspace()).head();
     let leader = || layer.shared.host.leader_of(&head_key, 0).unwrap_or_default();
-    // Do not open a session while the layer is unused, because that would reserve the key range and start a sequencer.
+    // If no client has used the etcd API yet, do not open a session. That would permanently reserve the layer's key
+    // range and start background tasks, just for a status request.
     if !layer.shared.is_in_use().await? {
         let _in_flight = caller.admit(route.kind)?;
 

@@ -78,8 +78,8 @@ impl SizeMeter {
     async fn run(self: Arc<Self>, began: Instant) {
         let sizes = self.measure().await.ok();
         let now = self.shared.host.now();
-        // A failed measurement has spent most of its time waiting, so its duration does not reflect its cost. Retry
-        // soon.
+        // Cache a result for a multiple of the time that it took. Retry a failed measurement soon instead: it spent
+        // most of its time waiting, so its duration says nothing about its cost.
         let cache_duration = if sizes.is_some() { now.since(began) * CACHE_DURATION_FACTOR } else { WAIT_TIMEOUT };
         let mut state = self.lock();
         *state = MeterState { last: sizes.or(state.last), next_measurement_at: now + cache_duration, is_running: false };

@@ -39,8 +39,8 @@ impl MessagePadder {
                 Some(Ok(chunk)) => return Poll::Ready(self.send(chunk)),
                 Some(Err(status)) => Some(status),
                 None if self.unsent == 0 => return Poll::Ready(None),
-                // The stream's task was dropped. Report an error, because a padded message must never pass as a valid
-                // response.
+                // The task that produces the response was dropped before it finished. Report an error, because a padded
+                // message must never pass as a valid response.
                 None => Some(Status::STOPPED),
             };
         }

@@ -93,8 +93,9 @@ impl Session {
         require(self.writable_prefixes().is_none())
     }
 
-    /// Returns the command that revokes the lease `id` with the caller's permissions. The sequencer checks the attached
-    /// keys, so that no key can be attached between the check and the deletion.
+    /// Returns the command that revokes the lease `id` with the caller's permissions. The sequencer (the task that
+    /// orders a keyspace's writes) checks the attached keys, so that no key can be attached between the check and the
+    /// deletion.
     pub fn revoke_command(&self, id: i64) -> Command {
         match self.writable_prefixes() {
             Some(prefixes) => Command::LimitedRevoke(LimitedRevoke { id, prefixes }),
@@ -102,7 +103,8 @@ impl Session {
         }
     }
 
-    /// Applies [`Self::require_lease`] to each lease to which `txn` may attach a key.
+    /// Checks each lease to which `txn` may attach a key, and fails if the lease already has a key that the caller may
+    /// not write. See [`Self::require_lease`].
     pub async fn require_leases(&self, txn: &TxnRequest) -> Result<(), Status> {
         let mut leases = BTreeSet::new();
         collect_leases(txn, &mut leases);
@@ -113,7 +115,8 @@ impl Session {
     }
 
     /// Rejects the use of a lease that is attached to a key which the caller may not write. This node reads the keys
-    /// itself, so that a keep-alive does not have to queue behind writes at the keyspace's sequencer.
+    /// itself, so that a keep-alive does not have to queue behind writes at the keyspace's sequencer (the task that
+    /// orders its writes).
     pub async fn require_lease(&self, lease: i64) -> Result<(), Status> {
         // Skip the lease id zero, which would match all keys without a lease.
         let Some(prefixes) = self.writable_prefixes().filter(|_| lease != 0) else { return Ok(()) };

@@ -20,18 +20,19 @@ const WATCHERS_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct KeyspaceReport {
     /// The keyspace's name, which is empty for the default keyspace.
     pub name: String,
-    /// The keyspace's head, with its current and compacted revisions.
+    /// The keyspace's head (metadata) row, with its current and compacted revisions.
     pub head: Head,
     /// The keyspace's size, or `None` if it has not been measured yet.
     pub sizes: Option<KeyspaceSizes>,
     /// The number of watchers, including those of calls that wait for a lock or an election.
     pub watchers: u64,
-    /// The name of the node that most recently ran the keyspace's sequencer.
+    /// The name of the node that most recently ran the keyspace's sequencer (the task that orders its writes).
     pub sequencer: Option<String>,
 }
 
 impl Layer {
-    /// Returns a report for each keyspace whose head is readable. Watchers are counted on all nodes that respond.
+    /// Returns a report for each keyspace whose head (metadata row) is readable. Watchers are counted on all nodes that
+    /// respond.
     pub async fn report(&self) -> Result<Vec<KeyspaceReport>, Error> {
         let mut reports = Vec::new();
         let names = self.shared.keyspace_names().await?;
@@ -55,7 +56,7 @@ impl Layer {
     }
 
     /// Returns a report for each keyspace that this node has cached, without waiting. Only local watchers are counted,
-    /// and the sizes and the sequencer are set only if the sequencer runs on this node.
+    /// and `sizes` and `sequencer` are set only if this node commits the keyspace's writes.
     pub fn local_report(&self) -> Vec<KeyspaceReport> {
         let mut reports = Vec::new();
         for keyspace in self.all_keyspaces() {

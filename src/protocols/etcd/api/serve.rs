@@ -154,8 +154,8 @@ impl Connection {
             return Ok(with_type(content_type, streams::spawn_stream(session, work, options, self.backlog.clone())?));
         }
         let response = match self.handle_unary(headers, route, requests, options).await? {
-            // Any write has already been applied, so report a lack of memory as an unknown outcome rather than a
-            // rejection.
+            // If there is no memory for the response, report a timeout (an unknown outcome) rather than a rejection,
+            // because the request may be a write that has already been applied.
             UnaryResponse::Framed(response) => {
                 self.charge_response(to_client_format(response, options), Pool::Responses).ok_or(Status::TIMED_OUT)?
             }
@@ -218,8 +218,8 @@ impl Connection {
             }
             caller => caller?,
         };
-        // Read the request before anything waits for the cluster, because its memory is not accounted for until it has
-        // been read.
+        // Read the request body before anything waits for the cluster. Until it is read, it sits in HTTP buffers that
+        // are not charged to `memory-max`.
         let request = requests.read_single().await?;
         if route.method == Method::Status {
             return Box::pin(maintenance::status(layer, caller, route, request)).await.map(UnaryResponse::Framed);

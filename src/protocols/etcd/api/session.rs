@@ -40,8 +40,8 @@ impl Session {
         self.caller.measure(kind, key.clone(), key.len(), Box::pin(async { Ok(Bytes::new()) })).await.map(drop)
     }
 
-    /// Reads the keyspace's head row linearizably, and records that read in the metrics as a request of the given
-    /// `kind`.
+    /// Reads the keyspace's head (metadata) row linearizably, and records that read in the metrics as a request of the
+    /// given `kind`.
     pub async fn sync_head_with_metrics(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
         let mut head = None;
         let sync = async {

@@ -26,7 +26,8 @@ use crate::{
     write::routing,
 };
 
-/// The maximum number of attempts for a read of the latest revision, which is retried if a compaction overtakes it.
+/// The maximum number of attempts for a read of the latest revision. The read is retried if its revision is compacted
+/// while it runs.
 const READ_ATTEMPTS: usize = 4;
 /// The maximum number of concurrent keep-alives on one stream.
 const CONCURRENT_RENEWALS_MAX: usize = 64;
@@ -45,7 +46,7 @@ pub(crate) struct RangeResult {
 
 impl Session {
     /// Runs `read` on this node, and retries while there is no memory. A read of the latest revision is also retried if
-    /// a compaction overtakes it.
+    /// that revision is compacted while it runs.
     pub async fn read_with_retries<T, F: Future<Output = Result<T, Error>>>(
         &self,
         txn: &TxnRequest,
@@ -172,7 +173,7 @@ impl Session {
         })
     }
 
-    /// Sends a mutating command to the sequencer, if the caller may write.
+    /// Sends a mutating command to the sequencer (the task that orders a keyspace's writes), if the caller may write.
     pub async fn send_write(&self, command: Command) -> Result<Reply, Status> {
         if !self.caller.may_write() {
             return Err(Status::PERMISSION_DENIED);
@@ -229,8 +230,8 @@ impl Session {
         let mut chunks = Box::pin(requests.ready_chunks(CONCURRENT_RENEWALS_MAX));
         while let Some(requests) = chunks.next().await {
             // Finish all renewals before sending any response. Concurrent requests share one read of the keyspace's
-            // head row, so a renewal that was suspended in that read while the stream waits for its client would block
-            // them all.
+            // head (metadata) row. If a renewal were suspended in the middle of that read while this stream waits for a
+            // slow client, all of them would be blocked.
             for response in join_all(requests.into_iter().map(|request| self.renew(request))).await {
                 out.send(response?).await?;
             }

@@ -25,8 +25,8 @@ pub(crate) fn check_size(message: &[u8]) -> Result<(), Status> {
 fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), Status> {
     const COMPARE_FIELD: u32 = 1;
     const NESTED_TXN_FIELD: u32 = 4;
-    // Reject malformed bytes here instead of leaving them to the decoder, which would skip a protobuf group and decode
-    // the uncounted rest.
+    // Reject malformed bytes here instead of leaving them to the decoder. The decoder would skip a protobuf group, and
+    // then decode the items after it, which this function has not counted.
     let malformed = || Status::invalid("the transaction is malformed");
     if depth > DEPTH_MAX {
         return Err(Status::TOO_MANY_OPS);
@@ -61,7 +61,8 @@ fn is_valid_enum(names: &[&str], value: i32) -> bool {
 fn check_items(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<(), Status> {
     let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let nested_max = list_max.checked_sub(longest).ok_or(Status::TOO_MANY_OPS)?;
-    // Allow one extra byte for a range, because clients continue a paginated read at the last key plus one byte.
+    // Allow the bounds of a range to be one byte longer than a key, because clients continue a paginated read at the
+    // last key with a zero byte appended.
     let check_key = |key: &[u8], range_end: &[u8]| match key.len().max(range_end.len()) {
         _ if key.is_empty() => Err(Status::EMPTY_KEY),
         bytes if bytes > key_bytes + usize::from(!range_end.is_empty()) => {

@@ -68,8 +68,8 @@ async fn handle_requests(
         let Some(next) = requests.next().now_or_never() else { break };
         has_more = next.map(|next| next.map(|request| arrived.push(request)).is_some());
     }
-    // Read the keyspace's head row only once for all new watchers. Every request of the batch arrived before that read
-    // begins, so it is linearizable for each of them.
+    // Read the keyspace's head (metadata) row only once for all new watchers. Every request of the batch arrived before
+    // that read begins, so it is linearizable for each of them.
     let mut is_synced = false;
     for request in arrived {
         match (request.create_request, request.cancel_request, request.progress_request) {

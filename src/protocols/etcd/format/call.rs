@@ -13,7 +13,7 @@ use super::{
     status::{Code, Status},
 };
 
-/// A request from one node to another, usually to the sequencer of a keyspace.
+/// A request from one node to another, usually to the write sequencer of a keyspace.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Call {
     #[prost(string, tag = 1)]
@@ -41,22 +41,25 @@ pub(crate) enum Command {
     TimeToLive(LeaseTimeToLiveRequest),
     #[prost(message, tag = 9)]
     Leases(Empty),
-    /// Ensures that a sequencer is running, and long-polls for a revision after the given one.
+    /// Ensures that a sequencer (the task that orders a keyspace's writes) is running, and long-polls for a revision
+    /// after the given one.
     #[prost(int64, tag = 10)]
     Follow(i64),
     /// Requests the URL at which a node serves etcd clients. Any node can respond.
     #[prost(message, tag = 11)]
     Url(Empty),
-    /// A single put, wrapped in a transaction. It differs from `Txn` only in which error takes precedence.
+    /// A single put, wrapped in a transaction. Unlike `Txn`, it reports a missing lease before a missing key, as etcd's
+    /// `Put` does.
     #[prost(message, tag = 12)]
     Put(TxnRequest),
-    /// Tells the sequencer with the given id to resign. Sent by its successor.
+    /// Tells the sequencer (the task that orders a keyspace's writes) with the given id to stop and hand over its lease
+    /// timers. Sent by the node that is taking over.
     #[prost(uint64, tag = 13)]
     Resign(u64),
     /// Requests a node's number of watchers per keyspace. Any node can respond.
     #[prost(message, tag = 14)]
     Watchers(Empty),
-    /// A batch of forwarded writes.
+    /// A batch of client writes that another node has forwarded.
     #[prost(message, tag = 15)]
     Writes(Writes),
     /// Tells a node to start [repairing the keyspaces](crate::mvcc::restore) after a restore from volume snapshots.
@@ -77,7 +80,8 @@ pub(crate) struct LimitedRevoke {
     pub prefixes: Vec<Bytes>,
 }
 
-/// Encoded writes that are [forwarded](crate::write::forward) to the sequencer in one call.
+/// Encoded writes that are [forwarded](crate::write::forward) to the sequencer (the task that orders a keyspace's
+/// writes) in one call.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Writes {
     #[prost(bytes = "bytes", repeated, tag = 1)]

@@ -29,13 +29,13 @@ pub enum Cause {
     NoSpace,
     /// The memory pool is exhausted by other requests.
     NoMemory,
-    /// No sequencer runs on the node, and the node may not start one.
+    /// No sequencer (the task that orders a keyspace's writes) runs on the node, and the node may not start one.
     NoLeader,
     /// A restore, an import or a deletion of the keyspace is in progress.
     Closed,
-    /// The sequencer is occupied with a long-running batch of writes.
+    /// The sequencer (the task that orders a keyspace's writes) is occupied with a long-running batch of writes.
     Busy,
-    /// Another sequencer or an admin tool has taken over the keyspace.
+    /// Another sequencer (the task that orders a keyspace's writes) or an admin tool has taken over the keyspace.
     Deposed,
     /// Any other transient failure.
     Unavailable,
@@ -61,7 +61,8 @@ pub struct Error {
     message: Cow<'static, str>,
 }
 
-/// The causes that map to a fixed status. Clients and nodes of released versions match on these messages.
+/// The causes that map to a fixed gRPC status. The messages must not change, because clients and nodes of earlier
+/// releases match on them.
 const STATUSES: [(Cause, Status); 13] = [
     (Cause::Compacted, Status::COMPACTED),
     (Cause::FutureRevision, Status::FUTURE_REVISION),

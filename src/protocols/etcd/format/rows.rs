@@ -28,16 +28,16 @@ use super::{
     proto::{Event, KeyValue},
 };
 
-/// The number of *lanes* per keyspace, and thus the number of shards to which the applier can write concurrently. Each
-/// lane has a *fence row* with a fencing token, on which the lane's transactions are conditional.
+/// The number of fence rows per keyspace, and thus the number of transactions that can copy the log to the per-key rows
+/// concurrently. Each such transaction is conditional on the fencing token in a fence row of its own.
 const FENCE_ROWS: u8 = 32;
 
 /// The amount by which a restore raises the revision, so that no client mistakes its cache for up to date.
 pub const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
 
-/// Returns the key of the restore row, which holds the number of the last restore from volume snapshots for which all
-/// keyspaces were repaired. During a repair it holds a zero followed by a random number that identifies the repair
-/// attempt. The row is absent if the cluster was never restored.
+/// Returns the key of the row that records whether the keyspaces have been repaired after a restore from volume
+/// snapshots. It holds the number of the last restore whose repair is complete. During a repair it holds a zero
+/// followed by a random number that identifies the attempt. The row is absent if the cluster was never restored.
 pub fn restore_row_key() -> Bytes {
     [RESERVED, b"r"].concat().into()
 }
@@ -59,7 +59,8 @@ pub fn is_keyspace_row(key: &[u8], value: &[u8]) -> bool {
     }
 }
 
-/// The state of a keyspace. Each commit replaces the head with a compare-and-swap.
+/// The metadata row of a keyspace, with its latest, applied and compacted revisions. Each commit replaces this row with
+/// a compare-and-swap.
 #[derive(Clone, PartialEq, Message)]
 pub struct Head {
     /// The latest committed revision.
@@ -68,12 +69,11 @@ pub struct Head {
     /// The compacted revision. Earlier revisions cannot be read.
     #[prost(int64, tag = 2)]
     pub compacted: i64,
-    /// The applied revision, also called the *mark*, up to which the log has been copied to the per-key rows. The rows
-    /// with a key's current contents and lease attachment are up to date unless the key has an event after this
-    /// revision.
+    /// The applied revision, up to which the log has been copied to the per-key rows. The rows with a key's contents
+    /// and lease attachment are up to date unless the key has an event after this revision.
     #[prost(int64, tag = 3)]
     pub applied: i64,
-    /// The random id of the current sequencer, or zero if there is none.
+    /// The random id of the current sequencer (the task that orders a keyspace's writes), or zero if there is none.
     #[prost(uint64, tag = 4)]
     pub sequencer: u64,
     /// The number of commits so far, including those that added no revision.
@@ -92,29 +92,31 @@ pub struct Head {
     /// drop their caches. After a restore from volume snapshots, the generation is the number of that restore.
     #[prost(uint64, tag = 9)]
     pub generation: u64,
-    /// The id of the node that runs the sequencer, or zero if there is none.
+    /// The id of the node that runs the sequencer (the task that orders a keyspace's writes), or zero if there is none.
     #[prost(uint64, tag = 10)]
     pub node: u64,
-    /// The highest revision of all earlier generations. Clients may have seen it, so a restore must continue above it.
+    /// The highest revision that the keyspace had before an admin tool last replaced its contents. Clients may have
+    /// seen it, so a restore must continue above it.
     #[prost(int64, tag = 11)]
     pub former_revision: i64,
-    /// The random id of the clock that lease checkpoints refer to, or zero if there is none. Admin tools, the repair
-    /// after a restore, and sequencers with checkpoints disabled all write zero, which invalidates the stored
-    /// checkpoints.
+    /// The random id of the lease clock, which counts the time during which lease timers have run. Stored lease expiry
+    /// times (checkpoints) are valid only for the id under which they were written. Admin tools, the repair after a
+    /// restore, and nodes with checkpoints disabled all write zero here, which invalidates them.
     #[prost(uint64, tag = 12)]
     pub lease_clock: u64,
-    /// The reading of the lease clock: the number of milliseconds for which lease timers have run under it.
+    /// The current time of the clock [`Self::lease_clock`]: the number of milliseconds for which lease timers have run
+    /// since that clock was created.
     #[prost(uint64, tag = 13)]
     pub lease_time: u64,
 }
 
 impl Head {
-    /// Returns the head of a keyspace that has no head row yet.
+    /// Returns the metadata of a keyspace that has never been written.
     pub fn empty() -> Head {
         Head { revision: 1, applied: 1, ..Head::default() }
     }
 
-    /// Decodes and validates a head row. A missing row yields the head of an empty keyspace.
+    /// Decodes and validates a head (metadata) row. A missing row yields the head of an empty keyspace.
     pub fn decode_row(row: Option<&Bytes>) -> Result<Head, Error> {
         let Some(row) = row else { return Ok(Head::empty()) };
         let head = Head::decode(row.clone()).ok();
@@ -127,7 +129,7 @@ impl Head {
         self.revision == 1 && !self.is_closed
     }
 
-    /// Returns this head, or fails with [`Cause::Closed`] if an admin tool has closed the keyspace.
+    /// Returns `self`, or fails with [`Cause::Closed`] if an admin tool has closed the keyspace.
     pub(crate) fn ensure_open(self) -> Result<Head, Error> {
         if self.is_closed { Err(Cause::Closed.into()) } else { Ok(self) }
     }
@@ -143,9 +145,10 @@ impl Head {
         self.revision.max(self.former_revision)
     }
 
-    /// Returns the head with a raised revision that this keyspace gets when it is restored, and the log row that
-    /// bridges the gap. `replaced` is the highest revision of the keyspace being overwritten, which may itself come
-    /// from a restore of the same backup.
+    /// Returns the head with which this keyspace continues after a restore, and an empty log row that covers the
+    /// skipped revisions. The revision jumps far ahead, so that no client mistakes its cache for up to date. `replaced`
+    /// is the highest revision of the keyspace being overwritten, which may itself come from a restore of the same
+    /// backup.
     pub fn with_bumped_revision(&self, replaced: i64) -> (Head, LogRow) {
         let revision = self.highest_revision().max(replaced) + RESTORE_REVISION_BUMP;
         let applied = self.applied;
@@ -178,8 +181,9 @@ pub struct LeaseCheckpoint {
     /// The expiry time in milliseconds, on the scale of [`Head::lease_time`].
     #[prost(uint64, tag = 2)]
     pub deadline: u64,
-    /// A counter of the restores and recoveries that had rolled back the head or the lease row. The checkpoint is valid
-    /// only while the counter is unchanged, because a rollback may have undone the checkpoint's removal.
+    /// The number of restores and recoveries that had affected the shards of the lease and of its keyspace's metadata
+    /// when the checkpoint was written. The checkpoint is valid only while that number is unchanged, because such a
+    /// rollback may bring back a checkpoint that a keep-alive had removed.
     #[prost(uint64, tag = 3)]
     pub rollbacks: u64,
 }
@@ -266,7 +270,7 @@ impl RowKeys {
         self.key(b'k', &[], key)
     }
 
-    /// Returns the key range of the current rows for the client keys in `range`.
+    /// Returns the key range of the per-key rows for the client keys in `range`.
     pub(crate) fn current_range(&self, range: &KeyRange) -> KeyRange {
         let end = if range.end.is_empty() {
             KeyRange::of_prefix(&self.current(&[])).end
@@ -281,7 +285,7 @@ impl RowKeys {
         self.key(b'l', &[revision as u64], &[])
     }
 
-    /// Returns the key of the head row.
+    /// Returns the key of the head (metadata) row.
     pub fn head(&self) -> Bytes {
         self.key(b'm', &[], &[])
     }
@@ -291,7 +295,7 @@ impl RowKeys {
         self.key(b'n', &[id as u64], &[])
     }
 
-    /// Returns the key range of all lease attachments and current rows.
+    /// Returns the key range of all lease attachments and per-key rows.
     pub(crate) fn data_range(&self) -> KeyRange {
         KeyRange { start: self.prefix.to_vec(), end: self.log(0).into() }
     }
@@ -306,31 +310,32 @@ impl RowKeys {
         KeyRange::of_prefix(&self.key(b'n', &[], &[]))
     }
 
-    /// Returns the key of the applier row, which holds the id of the sequencer that may apply the log.
+    /// Returns the key of the *applier row*, which holds the id of the only sequencer (the task that orders a
+    /// keyspace's writes) that may copy the log to the per-key rows.
     pub fn applier(&self) -> Bytes {
         self.key(b'o', &[], &[])
     }
 
-    /// Returns the key of the single row in which older releases stored the applier's fencing token. It is also the
-    /// prefix of the keys of [`Self::lane_fences`], which replace it.
+    /// Returns the key of the single row in which older releases stored the fencing token for applying the log. It is
+    /// also the prefix of the keys of [`Self::lane_fences`], which replace it.
     pub fn legacy_fence(&self) -> Bytes {
         self.key(b'q', &[], &[])
     }
 
-    /// Returns the keys of the rows that hold the applier's fencing token. There is one for each *lane*, that is, for
-    /// each transaction that the applier may run concurrently.
+    /// Returns the keys of the *fence rows*, which hold the fencing token for applying the log to the per-key rows.
+    /// There is one for each transaction that may run concurrently.
     pub fn lane_fences(&self) -> impl Iterator<Item = Bytes> {
         (0..FENCE_ROWS).map(|lane| self.key(b'q', &[], &[lane]))
     }
 
     /// Returns the key of the [staged part](LogRow::parts) `number` of a commit attempt. `revision` and `commits` are
-    /// those of the head on which the attempt is based.
+    /// those of the head (the keyspace's metadata row) on which the attempt is based.
     pub fn part(&self, revision: i64, commits: u64, number: usize) -> Bytes {
         self.key(b'p', &[revision as u64, commits, number as u64], &[])
     }
 }
 
-/// Encodes `kv` as the value of its current row.
+/// Encodes `kv` as the value of its per-key row.
 pub fn current_value(kv: &KeyValue) -> Bytes {
     KeyValue { key: Bytes::new(), ..kv.clone() }.encode_to_vec().into()
 }
@@ -340,7 +345,7 @@ pub fn lease_value(id: i64, ttl: i64) -> Bytes {
     LeaseRow { id, ttl, checkpoint: None }.encode_to_vec().into()
 }
 
-/// Encodes the value of a row that holds a single number, such as the applier row.
+/// Encodes the value of a row that holds a single number, such as an id or a fencing token.
 pub(crate) fn number_value(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }

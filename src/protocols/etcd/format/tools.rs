@@ -5,10 +5,11 @@ use matrixkv_base::wire::{Edit, Program, Step, Ttl};
 
 use super::rows::RowKeys;
 
-/// Extends an admin tool's `program` so that it fences off all running appliers.
+/// Extends an admin tool's `program` so that it stops all appliers (the tasks that copy a keyspace's log to its per-key
+/// rows) from writing.
 ///
-/// A tool closes a keyspace by removing its [applier row](RowKeys::applier). The applier's writes are conditional not
-/// on that row but on the tokens in its [fence rows](RowKeys::lane_fences), so those must be removed in the same
+/// A tool closes a keyspace by removing its [applier row](RowKeys::applier). An applier's writes are conditional not on
+/// that row but on the tokens in its [fence rows](RowKeys::lane_fences), so those must be removed in the same
 /// transaction. Fence rows are also never restored from a backup, because an old token would let a delayed write from
 /// that time succeed.
 pub fn fence_appliers(mut program: Program) -> Program {

@@ -7,7 +7,8 @@ use matrixkv_base::{
     threshold::{Threshold, threshold},
 };
 
-/// The maximum size of the events in one log row, and of the rows in one page or in one transaction of the applier.
+/// The maximum size in bytes of the events in one log row, of one page of a scan, and of one transaction that applies
+/// the log.
 const PART_BYTES: Threshold<usize> = threshold!("etcd-part-bytes", 2 << 20);
 /// The maximum number of rows in one page of a scan.
 pub(crate) const PAGE_ROWS: Threshold<usize> = threshold!("etcd-page-rows", 1000);
@@ -28,7 +29,8 @@ pub(crate) struct Limits {
     pub version: String,
     /// This node's retention period for automatic compaction. Zero means that only clients compact.
     pub retention: Duration,
-    /// Whether a sequencer on this node persists lease checkpoints, which preserve the remaining TTL of long leases.
+    /// Whether a write sequencer on this node persists lease checkpoints, which preserve the remaining TTL of long
+    /// leases.
     pub lease_checkpoints: bool,
     /// The maximum length of a row key.
     pub key_bytes: usize,
@@ -37,11 +39,12 @@ pub(crate) struct Limits {
     pub request_bytes: usize,
     /// The size limit in bytes for the events that are stored in one row, and for one page of a scan.
     pub part_bytes: usize,
-    /// The memory for the cached log tails of all keyspaces together.
+    /// The memory, in bytes, for caching the latest log rows of all keyspaces together.
     pub tail_bytes: usize,
     /// The memory for the key caches of all keyspaces together.
     pub cache_bytes: usize,
-    /// The amount of history that deletions may add to a full disk between two compactions, for all keyspaces together.
+    /// The number of log bytes that deletions may still write to a full disk between two compactions, for all keyspaces
+    /// together.
     pub disk_reserve_bytes: usize,
     /// The maximum size of a read response, and of the events that one revision delivers to one watcher.
     pub response_bytes: usize,
@@ -56,7 +59,7 @@ pub(crate) struct Limits {
 impl Limits {
     pub fn new(config: &Config) -> Limits {
         let limits = &config.limits;
-        // Leave a quarter of a raft entry for the head and the lease rows.
+        // Leave a quarter of a raft entry for the head (the keyspace's metadata row) and the lease rows.
         let row_bytes = limits.value_bytes_max.min(config.raft.max_entry_bytes as usize / 4 * 3);
         let memory = limits.inbox_bytes_max().saturating_mul(8);
         Limits {

@@ -57,7 +57,8 @@ pub trait Host: Send + Sync + 'static {
     /// Fails until this node has registered with Prophet.
     fn require_registered(&self) -> Result<(), Error>;
     /// Returns a number that increases with each restore of the cluster from volume snapshots, or zero if there was
-    /// none. The number is final once this node has read a row.
+    /// none. A node may learn of a restore only by contacting a shard, so the number is reliable only after it has read
+    /// a row.
     fn restore_number(&self) -> u64;
     /// Returns how many times a recovery from quorum loss has rolled back the row `key`, as of this node's last access
     /// to its shard. Returns `None` if the shard's route is unknown.

@@ -29,13 +29,13 @@ pub struct Scan {
     pub queue: ScanQueue,
 }
 
-/// The queue in which an expensive scan waits at a store. Stores serve the queues in turn, for fairness.
+/// The queue in which an expensive scan waits at a store. Stores serve the queues round-robin, for fairness.
 #[derive(Clone, Copy)]
 pub enum ScanQueue {
-    /// The scan bypasses the queues. Used to read the keyspace head, which every request needs and which is usually
-    /// cheap.
+    /// The scan bypasses the queues. Used to read the keyspace head (metadata) row, which every request needs and which
+    /// is usually cheap.
     Bypass,
-    /// The queue for the node's own work, such as that of its sequencers.
+    /// The queue for the node's background work, such as committing and applying writes.
     Node,
     /// The queue for the clients of the keyspace with the given number.
     Clients(u64),

@@ -1,11 +1,12 @@
-//! Records the recent *marks* (applied revisions) of a keyspace, each with the time at which this node first saw it.
+//! Records the recent applied revisions of a keyspace, each with the time at which this node first saw it.
 //!
-//! A read needs current rows that are at least as new as some mark, and the log from that mark on. A replica has all
-//! rows up to a mark once it has served a linearizable read that began after the node saw the mark. Later reads can
-//! then use that replica without a round trip, as long as the node still caches the log after the mark.
+//! A read needs per-key rows that are at least as new as some applied revision, and the log from that revision on. A
+//! replica has all rows up to an applied revision once it has served a linearizable read that began after the node saw
+//! that revision. Later reads can then use the replica without a round trip, as long as the node still caches the log
+//! after that revision.
 //!
-//! Invariant: a mark is used only for a read that began strictly after the node saw it
-//! (test `a_replica_that_lags_is_corrected_from_its_own_mark`).
+//! Invariant: an applied revision is used only for a read that began strictly after the node saw it (test
+//! `a_replica_that_lags_is_corrected_from_its_own_mark`).
 
 use std::collections::VecDeque;
 
@@ -21,7 +22,8 @@ const REVISIONS_MAX: i64 = 2048;
 #[derive(Default)]
 pub(super) struct AppliedHistory(VecDeque<(Instant, i64)>);
 
-/// The range of applied revisions that a read from the local replica may use, as of the start of the read.
+/// The oldest applied revision that a read may assume for rows from the local replica, and how fresh the replica must
+/// be for that. Captured when the read starts.
 #[derive(Clone, Copy)]
 pub(super) struct AppliedSpan {
     /// How recently the local replica must have served a linearizable read.
@@ -31,8 +33,8 @@ pub(super) struct AppliedSpan {
 }
 
 impl AppliedHistory {
-    /// Records `applied`, the applied revision of the newest head, and drops entries that are too old. The node has cached
-    /// the log after `log_start`.
+    /// Records `applied`, the keyspace's latest applied revision, and drops entries that are too old or lie before
+    /// `log_start`. The node has cached only the log after `log_start`.
     pub fn add(&mut self, applied: i64, log_start: i64, now: Instant) {
         if self.0.back().is_none_or(|(_, newest)| *newest < applied) {
             self.0.push_back((now, applied));
@@ -41,7 +43,8 @@ impl AppliedHistory {
         while self.0.pop_front_if(|(_, first)| *first < oldest).is_some() {}
     }
 
-    /// Returns the range of applied revisions that a new read may use, or `None` before the first head has been read.
+    /// Returns the range of applied revisions that a new read may use, or `None` before the first head (the keyspace's
+    /// metadata row) has been read.
     pub fn span(&self) -> Option<AppliedSpan> {
         let (required, oldest) = *self.0.front()?;
         Some(AppliedSpan { freshness: Freshness { required, preferred: self.0.back()?.0 }, oldest })

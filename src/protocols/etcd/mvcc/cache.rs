@@ -50,7 +50,7 @@ impl KeyCache {
         }
     }
 
-    /// Caches `kv`, which must be the contents of its key at the end of the log tail.
+    /// Caches `kv`, which must be the contents of its key as of the newest log row that this node has cached.
     pub fn insert(&mut self, kv: &KeyValue, bytes_max: usize) {
         if bytes_of(kv) > bytes_max / ENTRY_SIZE_DIVISOR {
             return self.remove(&kv.key);

@@ -1,4 +1,4 @@
-//! A node's cached state of a keyspace, as plain data: the head and recent log rows.
+//! A node's cached state of a keyspace, as plain data: the head (metadata row) and recent log rows.
 //!
 //! Invariant: within a generation the head never moves backwards, unless a recovery of the cluster has lost commits
 //! (asserted).
@@ -18,31 +18,34 @@ use crate::format::rows::Head;
 /// How long the cache of older log rows is kept after its last use.
 const HISTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The cached head of a keyspace, and the caches that depend on it.
+/// The cached head (metadata row) of a keyspace, and the caches that depend on it.
 #[derive(Default)]
 pub(super) struct CachedState {
-    /// The latest head seen, or `None` until this node has first read the keyspace's head row.
+    /// The latest value of the keyspace's head (metadata) row that this node has seen, or `None` before the first read.
     head: Option<Head>,
     pub tail: LogTail,
     /// The recent applied revisions, which determine how stale a read from the local replica may be.
     pub applied_history: AppliedHistory,
     pub history: HistoryCache,
     pub overlays: OverlayCache,
-    /// The time at which the head was last read or committed.
+    /// The time at which the head (the keyspace's metadata row) was last read or committed.
     confirmed_at: Instant,
-    /// The start of the first attempt to read the head since it was last confirmed, if there was one.
+    /// The time of the first attempt to read the head (the keyspace's metadata row) since the last successful one.
+    /// `None` if no attempt has begun since.
     pending_read_since: Option<Instant>,
 }
 
-/// How a newly read head relates to the cached one.
+/// How a newly read head (the keyspace's metadata row) relates to the cached one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lineage {
-    /// The head belongs to the same commit history, though it may be older than the cached one.
+    /// The head (the keyspace's metadata row) belongs to the same commit history, though it may be older than the
+    /// cached one.
     Same,
-    /// The head starts a new history, after an admin tool or a recovery, or it is the first head that the node has
-    /// read.
+    /// The head (the keyspace's metadata row) starts a new history, after an admin tool or a recovery, or it is the
+    /// first head that the node has read.
     New,
-    /// The cached generation changed while the head was being read, so the head must be ignored.
+    /// The keyspace's contents were replaced while the head (its metadata row) was being read, so that head must be
+    /// ignored.
     Outdated,
 }
 
@@ -64,12 +67,12 @@ impl CachedState {
         self.pending_read_since = None;
     }
 
-    /// Records that a read of the head is starting.
+    /// Records that a read of the head (the keyspace's metadata row) is starting.
     pub fn begin_head_read(&mut self, now: Instant) {
         self.pending_read_since.get_or_insert(now);
     }
 
-    /// Returns how long this node has been trying to read the head without success.
+    /// Returns how long this node has been trying to read the head (the keyspace's metadata row) without success.
     pub fn unreachable_for(&self, now: Instant) -> Duration {
         self.pending_read_since.map_or(Duration::ZERO, |started_at| now.since(started_at))
     }
@@ -88,9 +91,10 @@ impl CachedState {
         }
         let follows =
             before.is_some_and(|before| before.generation == head.generation && before.commits <= head.commits);
-        // Also check that the revision and the commit count agree with the cached head. A recovery from quorum loss can
-        // lose commits, and a node that has been idle since may not see the count drop. Its subscriptions would then
-        // stay ahead of its head, and its watch streams could never go to sleep.
+        // Also check that the revision and the commit count are consistent with the cached ones. A recovery from quorum
+        // loss can lose commits, and new commits may have restored the count before an idle node looks again. Without
+        // this check, the node's watch subscriptions would stay at a revision beyond the keyspace's, and its watch
+        // streams would spin instead of sleeping.
         if follows && !self.head().is_some_and(|cached| cached.contradicts(head)) { Lineage::Same } else { Lineage::New }
     }
 
@@ -104,7 +108,8 @@ impl CachedState {
         self.confirm(now);
     }
 
-    /// Updates the cache with a head from the same commit history, and with the log rows that were read with it.
+    /// Updates the cache with a head (the keyspace's metadata row) from the same commit history, and with the log rows
+    /// that were read with it.
     pub fn advance(&mut self, head: &Head, batches: Vec<Arc<LogBatch>>, size: TailLimits, now: Instant) {
         let cached = self.head.as_mut().expect("the first head has a new lineage");
         if cached.commits < head.commits {
@@ -112,8 +117,8 @@ impl CachedState {
             *cached = head.clone();
         }
         batches.into_iter().for_each(|batch| self.tail.push(batch, size));
-        // Skip ahead if the tail has fallen behind: reads of the latest revision need no log before the applied
-        // revision.
+        // If the cached log ends before the applied revision, discard it and restart there. Reads of the latest
+        // revision need no earlier log rows.
         if self.tail.end < head.applied {
             self.tail = LogTail::starting_after(head.applied);
         }

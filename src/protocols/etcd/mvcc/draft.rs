@@ -1,5 +1,5 @@
-//! A *draft* holds the revisions that a sequencer has evaluated but not yet committed, layered on top of its [`View`]
-//! of the keyspace. Read-only requests use a draft that stays empty.
+//! A *draft* holds the revisions that a sequencer (the task that orders a keyspace's writes) has evaluated but not yet
+//! committed, layered on top of its [`View`] of the keyspace. Read-only requests use a draft that stays empty.
 
 use std::{collections::BTreeSet, mem, ops::Bound};
 
@@ -25,12 +25,13 @@ const CONCURRENT_READS_MAX: usize = 512;
 /// A view of a keyspace, plus the uncommitted changes made on top of it.
 pub(crate) struct Draft<'a> {
     pub view: View<'a>,
-    /// The number of completed revisions in the draft.
+    /// The number of uncommitted revisions that are complete, which excludes one that is still in progress.
     revisions: i64,
     /// Whether the next revision is in progress, that is, already has an event.
     is_revision_open: bool,
     /// The contents of the keys that were changed or prefetched. They take precedence over `deleted`.
     overrides: Changes,
+    /// The key ranges that uncommitted requests have deleted.
     deleted: Vec<KeyRange>,
     /// The draft's events that are still in memory. They come after the events already written to the rows in `parts`.
     events: Vec<Event>,
@@ -63,8 +64,8 @@ impl<'a> Draft<'a> {
         Ok(self.view.head().await?.revision + self.revisions + i64::from(self.is_revision_open))
     }
 
-    /// Returns whether the current request has already made a change. If the request then fails, the draft must be
-    /// discarded.
+    /// Returns whether the request being evaluated has already made a change. If that request then fails, all
+    /// uncommitted changes must be discarded.
     pub fn is_revision_open(&self) -> bool {
         self.is_revision_open
     }
@@ -122,7 +123,8 @@ impl<'a> Draft<'a> {
             bytes += kv.as_ref().map_or(0, |kv| kv.value.len());
             found.push(kv);
         }
-        // Unfinished reads are wasted work, so start fewer next time. If all were used, start more.
+        // Adapt the concurrency. If the page filled up before all reads were used, the others were wasted, so start
+        // fewer next time. Otherwise start twice as many.
         let concurrent_reads = if reads.is_empty() { 2 * self.concurrent_reads } else { found.len() };
         drop(reads);
         self.concurrent_reads = concurrent_reads.min(CONCURRENT_READS_MAX);
@@ -198,8 +200,8 @@ impl<'a> Draft<'a> {
 
     /// Deletes a key because its lease is being revoked.
     pub async fn delete_leased(&mut self, kv: KeyValue) -> Result<(), Error> {
-        // Do not remember the deletion once the draft has outgrown one log row. It then accepts no further request, so
-        // none will read the key.
+        // Record the deletion for later requests of the same commit. Skip that once the commit has outgrown one log
+        // row, because it then accepts no further request that could read the key.
         if !self.has_parts() {
             self.overrides.insert(kv.key.clone(), None);
         }
@@ -223,8 +225,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Writes the buffered events to storage as a staged part. Readers ignore the part until a committed log row refers
-    /// to it.
+    /// Writes the buffered events of a large commit to a separate *part* row, ahead of the commit. Readers ignore that
+    /// row until a committed log row refers to it.
     async fn stage_part(&mut self) -> Result<(), Error> {
         probe!(Etcd, "a large etcd revision is staged in parts");
         let cache = self.view.cache;

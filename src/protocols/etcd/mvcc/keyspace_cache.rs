@@ -1,4 +1,4 @@
-//! A node's cached copy of a keyspace's head and of the tail of its log.
+//! A node's cached copy of a keyspace's head (metadata) row and of its latest log rows.
 
 use std::{
     sync::{
@@ -39,20 +39,22 @@ use crate::{
     host::{Host, Limits, PAGE_ROWS, Scan, ScanQueue, SpacePolicy, Storage},
 };
 
-/// The maximum number of log pages that one [`KeyspaceCache::sync_head`] reads. Readers fetch the remaining rows on demand.
+/// The maximum number of log pages that one [`KeyspaceCache::sync_head`] reads. Readers fetch the remaining rows on
+/// demand.
 const SYNC_PAGES_MAX: usize = 8;
 
-/// A node's cache of one keyspace: its head, recent log rows and recently used keys. A *sync* refreshes the cache by
-/// reading the head from the cluster.
+/// A node's cache of one keyspace: its head (metadata) row, recent log rows and recently used keys. [`Self::sync_head`]
+/// refreshes the cache from the cluster.
 pub(crate) struct KeyspaceCache {
     pub shared: Arc<SharedResources>,
     pub name: String,
     pub rows: RowKeys,
     state: Mutex<CachedState>,
-    /// Notified when the cached head advances to a later revision or changes its generation.
+    /// Notified when this node learns of a later revision of the keyspace, or that its contents were replaced.
     advanced: Notify,
     head_reads_started: AtomicU64,
-    /// The sequence number and the result of the last read of the head by [`Self::sync_head`].
+    /// The sequence number and the result of the last read of the head (the keyspace's metadata row) by
+    /// [`Self::sync_head`].
     last_head_read: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
     counts: CountCache,
@@ -115,13 +117,14 @@ impl KeyspaceCache {
         Reply::decode_outcome(self.host().call(node, call.encode_to_vec().into(), timeout).await?)
     }
 
-    /// Returns whether this keyspace may still be, or already was, replaced by the default keyspace. Its user can
-    /// inherit the default keyspace as long as this one is unused.
+    /// Returns whether this keyspace is unused, or not known to be used. `ctl etcd give` can assign the default
+    /// keyspace to the user of an unused keyspace, and may already have done so.
     pub fn may_be_replaced(&self) -> bool {
         !self.name.is_empty() && self.lock().head().is_none_or(Head::is_unused)
     }
 
-    /// Returns whether this keyspace's user is known to have inherited the default keyspace in place of this one.
+    /// Returns whether this node knows that `ctl etcd give` has assigned the default keyspace to this keyspace's user,
+    /// so that this keyspace is no longer served.
     pub fn is_replaced(&self) -> bool {
         self.shared.default_owner().is_some_and(|owner| *owner == self.name) && self.may_be_replaced()
     }
@@ -140,17 +143,17 @@ impl KeyspaceCache {
         TailLimits { log_bytes: self.tail_bytes(), cache_bytes }
     }
 
-    /// Returns the latest head that this node has seen, which may be stale.
+    /// Returns the latest head (the keyspace's metadata row) that this node has seen, which may be stale.
     pub fn cached_head(&self) -> Option<Head> {
         self.lock().head().cloned()
     }
 
-    /// Returns the time at which this node last read or committed the head.
+    /// Returns the time at which this node last read or committed the head (the keyspace's metadata row).
     pub fn confirmed_at(&self) -> Instant {
         self.lock().confirmed_at()
     }
 
-    /// Returns how long this node has been trying to read the head without success.
+    /// Returns how long this node has been trying to read the head (the keyspace's metadata row) without success.
     pub fn unreachable_for(&self) -> Duration {
         let now = self.host().now();
         self.lock().unreachable_for(now)
@@ -163,8 +166,8 @@ impl KeyspaceCache {
         let now = self.host().now();
         let mut state = self.lock();
         let has_advanced = state.head().is_some_and(|cached| cached.revision < head.revision);
-        // Update the subscriptions under the lock, so that a stream which sees the new head also finds its watchers
-        // woken.
+        // Wake the watch subscriptions while holding the lock, so that a watch stream which sees the new revision also
+        // finds its affected watchers woken.
         let lineage = state.lineage(before, head);
         match lineage {
             Lineage::Outdated => return,
@@ -183,7 +186,8 @@ impl KeyspaceCache {
         }
     }
 
-    /// Waits up to `timeout` for a head with a revision after `revision`, or with another generation.
+    /// Waits up to `timeout` until this node learns of a revision after `revision`, or that the keyspace's contents
+    /// were replaced.
     pub async fn wait_for_revision_after(&self, revision: i64, timeout: Duration) {
         let advanced = self.advanced.notified();
         if self.cached_head().is_none_or(|head| head.revision <= revision) {
@@ -191,7 +195,8 @@ impl KeyspaceCache {
         }
     }
 
-    /// Reads the head linearizably: the read begins after this call. Concurrent calls share one read.
+    /// Reads the head (the keyspace's metadata row) linearizably: the read begins after this call. Concurrent calls
+    /// share one read.
     pub async fn sync_head(&self) -> Result<Head, Error> {
         let begun_before = self.head_reads_started.load(SeqCst);
         let mut last = self.last_head_read.lock().await;
@@ -203,7 +208,7 @@ impl KeyspaceCache {
         last.1.clone()
     }
 
-    /// Reads the head, along with the log rows that are missing from the cached tail.
+    /// Reads the head (the keyspace's metadata row), along with the log rows that are missing from the cached log tail.
     async fn read_head(&self) -> Result<Head, Error> {
         let head_key = self.rows.head();
         let mut pages = 0;
@@ -229,9 +234,9 @@ impl KeyspaceCache {
                 None if has_all => None,
                 None => self.storage().get(head_key.clone()).await?,
             };
-            // Wait for the repair of the keyspaces if the cluster was restored from volume snapshots, and then read the
-            // head again. The node may learn of the restore only through the read above. A restore starts new
-            // processes, so only the first head that a node reads can predate the repair.
+            // If the cluster was restored from volume snapshots, wait until the keyspaces are repaired, and then read
+            // again. Check this only now, because the read above may be how the node learns of the restore. Only a
+            // node's first read needs the check, because a restore restarts all processes.
             if before.is_none() && !is_repaired && self.host().restore_number() != 0 {
                 Box::pin(restore::wait_for_repair(&self.shared)).await?;
                 is_repaired = true;
@@ -247,7 +252,7 @@ impl KeyspaceCache {
         }
     }
 
-    /// Returns whether the cached tail has an event in `range` after the applied revision of `head`.
+    /// Returns whether the cached log tail has an event in `range` after the applied revision of `head`.
     pub fn has_recent_event(&self, range: &KeyRange, head: &Head) -> bool {
         let state = self.lock();
         state.has_generation_of(head) && state.tail.has_event(range, head.applied)
@@ -266,28 +271,29 @@ impl KeyspaceCache {
     /// Caches `kv`, which must be the contents of its key at the revision of `head`.
     pub fn cache_key(&self, kv: &KeyValue, head: &Head) {
         let (size, mut state) = (self.tail_size(), self.lock());
-        // Compare the whole head, not just the generation: after a recovery, a revision can be reused for other events.
+        // Compare the whole head (the keyspace's metadata row), not just the generation: after a recovery, a revision
+        // can be reused for other events.
         if state.head() == Some(head) {
             state.tail.cache_key(kv, head.revision, size);
         }
     }
 
-    /// Returns whether the cached tail contains the log row that follows `revision`.
+    /// Returns whether the cached log tail contains the log row that follows `revision`.
     pub fn has_cached_log_after(&self, revision: i64, head: &Head) -> bool {
         let state = self.lock();
         state.has_generation_of(head) && !state.tail.rows_after(revision, 1).is_empty()
     }
 
-    /// Calls `work` with the cached log replays of recent range reads. They are evicted together with the cache of
-    /// older log rows, so this counts as a use of that cache.
+    /// Calls `work` with the cached overlays, which hold the results of replaying the log for recent range reads. They
+    /// are evicted together with the cache of older log rows, so this also marks that cache as recently used.
     pub fn with_overlays<T>(&self, work: impl FnOnce(&mut OverlayCache) -> T) -> T {
         let (now, mut state) = (self.host().now(), self.lock());
         state.history.used_at = now;
         work(&mut state.overlays)
     }
 
-    /// Returns about one page of the log rows after `revision` from the cached tail, or `None` if the tail lacks the
-    /// first of them.
+    /// Returns about one page of the log rows after `revision` from the cached log tail, or `None` if the tail lacks
+    /// the first of them.
     pub fn cached_log(&self, revision: i64, head: &Head) -> Option<Vec<Arc<LogBatch>>> {
         let state = self.lock();
         let batches = state.tail.rows_after(revision, self.limits().part_bytes);
@@ -388,15 +394,17 @@ impl KeyspaceCache {
         Ok(())
     }
 
-    /// Builds a transaction that applies `writes` only if the applier row still holds the id `sequencer`.
+    /// Builds a transaction that applies `writes` only if `sequencer` is still the id of the task that may write the
+    /// keyspace's rows, as recorded in [`RowKeys::applier`].
     pub fn fenced_program(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
         let conditions = vec![(self.rows.applier(), Test::Value(number_value(sequencer)))];
         let then = writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect();
         Program { conditions, then, otherwise: Vec::new() }
     }
 
-    /// Applies `writes`, unless another sequencer or an admin tool has taken over. A write may still take effect after
-    /// an error, so it must be harmless at any later time while `sequencer` remains the applier.
+    /// Applies `writes`, unless the task with the id `sequencer` has lost the keyspace to another node or to an admin
+    /// tool. The writes may still take effect after an error, so they must be harmless at any later time before such a
+    /// takeover.
     pub async fn write_fenced(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Error> {
         match self.storage().transact(self.fenced_program(sequencer, writes), SpacePolicy::Free).await {
             Ok(result) if result.conditions_held => Ok(()),

@@ -17,14 +17,15 @@ const PREFETCH_KEYS: usize = 4;
 /// The maximum number of keys of one lease that are read concurrently.
 const CONCURRENT_READS_MAX: usize = 128;
 
-/// Iterates over the keys attached to a lease, in ascending order. The candidates are the keys with an attachment row
-/// or with an event that is not applied yet, and each one is read to check its lease.
+/// Iterates over the keys attached to a lease, in ascending order. The candidates come from the lease's attachment rows
+/// (an index from lease to keys), and from log events that are not applied to that index yet. Each candidate is read to
+/// check that it still has the lease.
 pub(crate) struct LeasedKeys {
     lease: i64,
     candidates: BTreeSet<Bytes>,
-    /// The key prefix of the lease's attachment rows.
+    /// The key prefix of the lease's attachment rows, which index the keys of the lease.
     prefix: Bytes,
-    /// The key at which the scan of attachment rows continues, or `None` if all have been read.
+    /// The row key at which the scan of the lease's key index continues, or `None` if the whole index has been read.
     next_row: Option<Bytes>,
 }
 
@@ -87,7 +88,8 @@ impl LeasedKeys {
         self.lease
     }
 
-    /// Reads the next page of attachment rows, and adds their keys to the candidates.
+    /// Reads the next page of attachment rows, which index the keys of the lease, and adds their keys to the
+    /// candidates.
     async fn read_attachments(&mut self, cache: &KeyspaceCache, rows_max: usize) -> Result<(), Error> {
         let Some(start) = self.next_row.take() else { return Ok(()) };
         let range = KeyRange { start: start.into(), end: KeyRange::of_prefix(&self.prefix).end };

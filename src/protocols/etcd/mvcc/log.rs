@@ -89,7 +89,7 @@ pub(crate) struct LogTail {
     cache: KeyCache,
 }
 
-/// The memory limits of a log tail and of its key cache.
+/// The memory limits of a keyspace's cache of recent log rows, and of its cache of keys.
 #[derive(Clone, Copy)]
 pub(crate) struct TailLimits {
     pub log_bytes: usize,

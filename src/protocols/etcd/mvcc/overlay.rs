@@ -16,7 +16,7 @@ use crate::{
     host::Permit,
 };
 
-/// The maximum number of overlays that a node caches per keyspace.
+/// The maximum number of overlays (results of replaying the log for a range read) that a node caches per keyspace.
 const CACHED_OVERLAYS_MAX: usize = 2;
 
 /// Contents that override the stored rows, by key. `None` means that the key does not exist.
@@ -31,7 +31,9 @@ pub(crate) struct Overlay {
     revision: i64,
     /// The key range that the overlay covers. Its end is lowered as needed to keep the changes within `bytes_max`.
     pub range: KeyRange,
+    /// The revision after which the replay of the log began.
     after: i64,
+    /// The last revision whose events have been replayed.
     pub until: i64,
     changes: Changes,
     bytes: usize,
@@ -99,8 +101,8 @@ impl Overlay {
     }
 }
 
-/// Caches the overlays of recent range reads that needed old log rows. Otherwise, each page of such a read would fetch
-/// those rows again.
+/// Caches the results of replaying old log rows for recent range reads. Otherwise, each page of a paginated read would
+/// fetch and replay the same rows again.
 #[derive(Default)]
 pub(crate) struct OverlayCache(VecDeque<Overlay>);
 

@@ -1,5 +1,6 @@
-//! Prefetches the rows that a request will probably need. Rows are validated by reading the keyspace's head afterwards,
-//! so fetching them all first lets one read of the head cover them. A wrong guess only costs an extra round trip.
+//! Prefetches the rows that a request will probably need. Rows are validated by reading the keyspace's head (metadata)
+//! row afterwards, so fetching them all first lets one read of the head cover them. A wrong guess only costs an extra
+//! round trip.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -52,7 +53,7 @@ impl<'a> ReadSet<'a> {
 
 /// Prefetches up to about one page of rows for the read-only transaction `txn`.
 pub(crate) async fn prefetch(view: &View<'_>, txn: &TxnRequest) -> Result<(), Error> {
-    // A plain get needs no prefetch, because it already reads its row before the head.
+    // A single get of the latest revision gains nothing from prefetching: it reads only one row anyway.
     let is_get = |op| matches!(op, Op::Range(range) if range.range_end.is_empty() && range.revision <= 0);
     if txn.compare.is_empty() && txn.ops().count() == 1 && txn.ops().all(is_get) {
         return Ok(());

@@ -23,7 +23,7 @@ use crate::{
 const SORT_NONE: i32 = 0;
 const SORT_DESCEND: i32 = 2;
 const SORT_BY_KEY: i32 = 0;
-/// A page without values has this many times as many rows as a page with values.
+/// A page that reads only keys holds this many times more rows than a page that also reads values.
 const KEYS_ONLY_PAGE_FACTOR: usize = 10;
 
 /// Returns which rows to read per page in order to visit all keys of a request with this `range_end`.
@@ -154,8 +154,8 @@ impl<'a> RangeCursor<'a> {
     }
 }
 
-/// Prefetches the first page of a [`RangeCursor`], and the first page of keys to count, before the head is read.
-/// Returns their size in bytes.
+/// Prefetches the rows that a range request will read first: its first page of results, and the first page of the keys
+/// that are only counted. Returns their size in bytes.
 pub(super) async fn prefetch(view: &View<'_>, request: &RangeRequest) -> Result<usize, Error> {
     let Some(mut range) = key_range(&request.key, &request.range_end) else { return Ok(0) };
     let mut bytes = 0;

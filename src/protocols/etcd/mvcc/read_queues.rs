@@ -19,7 +19,8 @@ pub(super) struct ReadQueues {
     /// Limits this keyspace's concurrent log reads to one less than the node's limit, which leaves room for other
     /// keyspaces.
     log_readers: Semaphore,
-    /// A single permit, held by the one range read of this keyspace that may wait in the node's queue for page memory.
+    /// Lets only one range read of this keyspace at a time wait in the node-wide queue for page memory, so that a busy
+    /// keyspace cannot starve the others.
     page_wait_slot: Semaphore,
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct SharedResources {
     pub host: Box<dyn Host>,
     pub storage: Box<dyn Storage>,
     pub limits: Limits,
-    /// The number of keyspaces on this node. Each gets an equal share of the memory for log tails.
+    /// The number of keyspaces on this node. Each gets an equal share of the cache memory.
     keyspaces: AtomicUsize,
     /// Limits the number of watchers, each of which holds one permit.
     watchers: Arc<Semaphore>,
@@ -44,8 +44,8 @@ pub(crate) struct SharedResources {
     streams: Arc<Semaphore>,
     /// Limits the concurrent log reads from the cluster, each of which returns up to one page.
     log_readers: Semaphore,
-    /// Limits the size of the pages that range reads have fetched but not yet corrected from the log. One permit is one
-    /// byte.
+    /// Limits the memory of the pages that range reads have fetched, but not yet brought up to date with the log. One
+    /// permit is one byte.
     page_bytes: Arc<Semaphore>,
     /// The cached value of the row [`rows::default_owner_key`], which never changes once written.
     default_owner: OnceLock<Bytes>,
@@ -125,13 +125,14 @@ impl SharedResources {
         self.memory_shortages.load(SeqCst)
     }
 
-    /// Returns the user who inherited the default keyspace, if this node has already read that row.
+    /// Returns the user to whom `ctl etcd give` has assigned the default keyspace, if this node has already read that
+    /// assignment.
     pub fn default_owner(&self) -> Option<&Bytes> {
         self.default_owner.get()
     }
 
-    /// Returns the user who inherited the default keyspace. Until there is such a user, each call reads from the
-    /// cluster.
+    /// Returns the user to whom `ctl etcd give` has assigned the default keyspace. Until there is such a user, each
+    /// call reads from the cluster.
     pub async fn read_default_owner(&self) -> Result<Option<&Bytes>, Error> {
         if self.default_owner.get().is_none()
             && let Some(owner) = self.storage.get(rows::default_owner_key()).await?
@@ -142,7 +143,8 @@ impl SharedResources {
     }
 
     /// Returns the longest retention period among the nodes that serve etcd clients, so that compaction does not depend
-    /// on where the sequencer runs. Zero disables automatic compaction, and therefore counts as the longest.
+    /// on where the sequencer (the task that orders a keyspace's writes) runs. Zero disables automatic compaction, and
+    /// therefore counts as the longest.
     pub fn retention(&self) -> Duration {
         let announced = self.host.nodes().into_iter().filter_map(|node| node.retention);
         announced.max_by_key(|retention| (retention.is_zero(), *retention)).unwrap_or(self.limits.retention)

@@ -1,4 +1,4 @@
-//! Reads the current rows as they are stored. This is the first half of a [view](super::view)'s read, which then
+//! Reads the per-key rows as they are stored. This is the first half of a [view](super::view)'s read, which then
 //! corrects them from the log.
 
 use bytes::Bytes;
@@ -15,7 +15,8 @@ use crate::{
     host::{Freshness, Scan, ScanQueue, StaleRead},
 };
 
-/// A page of stored rows that has not been corrected from the log yet.
+/// A page of per-key rows as they are stored. The rows may be older or newer than the revision being read, and still
+/// have to be corrected with the events in the log.
 #[derive(Clone)]
 pub(super) struct StoredPage {
     pub page: Page,
@@ -26,7 +27,8 @@ pub(super) struct StoredPage {
 }
 
 impl StoredPage {
-    /// Reads the first rows of `range`. `before` must be a head that was read before this call.
+    /// Reads the first rows of `range`. `before` must be a head (the keyspace's metadata row) that was read before this
+    /// call.
     pub async fn read(
         cache: &KeyspaceCache,
         range: &KeyRange,
@@ -35,7 +37,8 @@ impl StoredPage {
         queue: ScanQueue,
     ) -> Result<StoredPage, Error> {
         let generation = before.generation;
-        // Skip the row: a recent event determines the key's contents anyway, and the applier may have the row locked.
+        // Do not read the key's row if the cached log has an unapplied event for the key. That event determines the
+        // contents anyway, and the row may be locked by the transaction that applies it.
         if spec == PageSpec::Key && cache.has_recent_event(range, before) {
             return Ok(StoredPage { page: Page::default(), generation, applied: before.applied });
         }

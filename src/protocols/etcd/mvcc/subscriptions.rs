@@ -104,8 +104,9 @@ impl Subscriptions {
         Subscription { subscriptions: self.clone(), range, number, is_parked }
     }
 
-    /// Wakes the subscriptions affected by the events up to `revision`, the revision of the new head. `batches` are the
-    /// log rows that were read with that head. If they leave a gap, all subscriptions are woken.
+    /// Wakes the subscriptions affected by the events up to `revision`, the revision of the new head (the keyspace's
+    /// metadata row). `batches` are the log rows that were read with that head. If they leave a gap, all subscriptions
+    /// are woken.
     pub fn advance(&self, revision: i64, batches: &[Arc<LogBatch>]) {
         let mut table = self.lock();
         for batch in batches {
@@ -124,8 +125,8 @@ impl Subscriptions {
         }
     }
 
-    /// Wakes all subscriptions and continues at `revision`. Called when the new head does not descend from the previous
-    /// one.
+    /// Wakes all subscriptions and continues at `revision`. Called when the keyspace's history was replaced, such as by
+    /// a restore or a recovery.
     pub fn restart(&self, revision: i64) {
         let mut table = self.lock();
         table.wake(&KeyRange::all());
@@ -169,8 +170,9 @@ impl Drop for Listener {
 }
 
 impl Subscription {
-    /// Parks the subscription until its next event, and returns whether that succeeded. The owner must have processed
-    /// all revisions before `next`. Fails if the node already knows the revision `next`.
+    /// Parks the subscription, so that its next event wakes its listener, and returns whether that succeeded. The owner
+    /// must have processed all revisions before `next`. Fails if the node has already seen the revision `next`, because
+    /// an event in it would be missed.
     pub fn try_park(&self, next: i64) -> bool {
         let table = self.subscriptions.lock();
         self.is_parked.store(table.revision < next, SeqCst);

@@ -69,8 +69,8 @@ impl TxnRequest {
     }
 }
 
-/// Runs a validated transaction, which creates at most one revision. If it fails while that revision is in progress,
-/// the draft must be discarded.
+/// Runs a validated transaction, which creates at most one revision. If it fails after making some of its changes, the
+/// caller must discard `draft`.
 pub(crate) async fn run(
     draft: &mut Draft<'_>,
     txn: &TxnRequest,

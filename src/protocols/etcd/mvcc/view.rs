@@ -1,4 +1,4 @@
-//! Reads a keyspace at one revision, using current rows that may be older or newer than that revision.
+//! Reads a keyspace at one revision, using per-key rows that may be older or newer than that revision.
 //!
 //! A read takes four steps, in this order: it notes the applied revision, reads the rows, reads the head, and then
 //! reads the log up to that head, starting at the lower of the applied and the requested revision. A key without an
@@ -31,8 +31,8 @@ use crate::{
 /// The maximum number of attempts of a read. A read is retried if the log is trimmed while it runs.
 const READ_ATTEMPTS: usize = 4;
 
-/// Is notified of each step of a sequencer's work, so that a sequencer with a long batch of writes is not mistaken for
-/// a hung one.
+/// Is notified each time the sequencer (the task that orders a keyspace's writes) completes a storage access, so that a
+/// long batch of writes is not mistaken for a hang.
 pub(crate) trait ProgressObserver: Sync {
     fn record_progress(&self);
 }
@@ -40,19 +40,20 @@ pub(crate) trait ProgressObserver: Sync {
 /// A consistent, read-only view of a keyspace at one revision.
 pub(crate) struct View<'a> {
     pub cache: &'a KeyspaceCache,
-    /// The keyspace head that fixes the view's revision. It is set lazily, because the first read of rows must be
-    /// followed by a read of the head anyway, which then serves both purposes.
+    /// The keyspace's head (metadata) row, which fixes the revision that this view reads at. It is fetched lazily:
+    /// every read of key rows must be followed by a read of the head anyway, so the first such read also sets this
+    /// field.
     head: OnceLock<Head>,
-    /// Set if the view belongs to a sequencer. Such a view never reads the head from the cluster, because the
-    /// sequencer's commit verifies that the head is unchanged.
+    /// Set if the view belongs to a write sequencer. Such a view never reads the head (the keyspace's metadata row)
+    /// from the cluster, because the sequencer's commit verifies that the head is unchanged.
     sequencer: Option<&'a dyn ProgressObserver>,
     /// The maximum time to wait for the memory for a page.
     memory_timeout: Duration,
-    /// Rows that were prefetched before the head was read.
+    /// Rows that were read before `head` was set, so that one read of the keyspace's metadata row validates them all.
     prefetched: Mutex<Vec<Prefetched>>,
 }
 
-/// Rows that were read before the head, along with the permits for their memory.
+/// Rows that were prefetched for a request, along with the permits for their memory.
 struct Prefetched {
     range: KeyRange,
     spec: PageSpec,
@@ -62,12 +63,14 @@ struct Prefetched {
 }
 
 impl<'a> View<'a> {
-    /// Returns a linearizable view, whose revision is fixed by a read of the head that begins after this call.
+    /// Returns a linearizable view, whose revision is fixed by a read of the head (the keyspace's metadata row) that
+    /// begins after this call.
     pub fn new(cache: &'a KeyspaceCache, memory_timeout: Duration) -> View<'a> {
         View { cache, head: OnceLock::new(), sequencer: None, memory_timeout, prefetched: Mutex::default() }
     }
 
-    /// Returns a sequencer's view at `head`. Its results are valid only once the head is confirmed to be unchanged.
+    /// Returns a write sequencer's view at `head`. Its results are valid only once the head is confirmed to be
+    /// unchanged.
     pub fn for_sequencer(cache: &'a KeyspaceCache, head: Head, observer: &'a dyn ProgressObserver) -> View<'a> {
         View {
             cache,
@@ -82,8 +85,8 @@ impl<'a> View<'a> {
         self.sequencer.is_some()
     }
 
-    /// Tells the sequencer that owns this view, if any, that a storage access has completed, so that it does not count
-    /// as stalled.
+    /// Tells the write sequencer that owns this view, if any, that a storage access has completed, so that it does not
+    /// count as stalled.
     pub(super) fn record_progress(&self) {
         self.sequencer.iter().for_each(|sequencer| sequencer.record_progress());
     }
@@ -98,8 +101,8 @@ impl<'a> View<'a> {
 
     /// Returns the contents of `key` at the view's revision.
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Error> {
-        // Read the head first only if the key is cached. A stored row must be followed by a read of the head, so for an
-        // uncached key the head would be read twice.
+        // Try the key cache first. Check that it has the key before fetching the keyspace's head (metadata) row: a
+        // cache miss must fetch the head after the key's row, so it would otherwise be fetched twice.
         if self.cache.has_cached_key(key)
             && let Some(kv) = self.cache.cached_key(key, self.head().await?)
         {
@@ -107,7 +110,8 @@ impl<'a> View<'a> {
             return Ok(Some(kv));
         }
         let kv = Box::pin(self.page(&KeyRange::of_key(key), PageSpec::Key, None)).await?.kvs.pop();
-        // Do not cache a sequencer's read: its head is not confirmed yet, so the result may be stale.
+        // Cache the result only for a client's read. The write path reads at a revision that its commit has yet to
+        // confirm as the latest, so its result may be stale.
         if let Some(kv) = kv.as_ref().filter(|_| !self.is_for_sequencer()) {
             self.cache.cache_key(kv, self.head().await?);
         }
@@ -145,12 +149,14 @@ impl<'a> View<'a> {
     fn take_prefetched(&self, range: &KeyRange, spec: PageSpec) -> Option<StoredPage> {
         let mut entries = self.prefetched();
         let index = entries.iter().position(|entry| entry.spec == spec && entry.range == *range)?;
-        // Keep a single key after use, because a compare and an operation often refer to the same key.
+        // Keep the prefetched row of a single key for reuse, because a transaction often both compares and reads the
+        // same key. A page of a range is used only once.
         Some(if spec == PageSpec::Key { entries[index].stored.clone() } else { entries.remove(index).stored })
     }
 
-    /// Reads the stored rows of a page, and charges them to the memory for responses. They are held during the read of
-    /// the head that follows, which may be slow while other reads keep fetching pages.
+    /// Reads the stored rows of a page, and charges them to the memory for responses. The charge is needed because the
+    /// rows are held while the keyspace's head (metadata) row is read, and other requests keep fetching pages if that
+    /// is slow.
     async fn read_rows(
         &self,
         range: &KeyRange,
@@ -170,7 +176,7 @@ impl<'a> View<'a> {
         Ok(Prefetched { range: range.clone(), spec, stored, _page_permit: page_permit, _memory: budget.into_permits() })
     }
 
-    /// Returns the stored rows of a page, and a head that was read after them.
+    /// Returns the stored rows of a page, and a head (the keyspace's metadata row) that was read after them.
     async fn rows_and_head(&self, range: &KeyRange, spec: PageSpec) -> Result<(StoredPage, Head), Error> {
         if self.is_for_sequencer() {
             let head = self.head().await?;
@@ -215,8 +221,8 @@ impl<'a> View<'a> {
         Err(Error::corrupt("the log lacks a revision that is not compacted"))
     }
 
-    /// Corrects a page of stored rows to their state at `revision`, using the log. Ends the page early if the log adds
-    /// too much data to it.
+    /// Corrects a page of stored rows to their state at `revision`, by replaying the log. Shortens the page if the log
+    /// adds too much data to it.
     async fn correct_from_log(
         &self,
         page: &mut Page,
@@ -237,7 +243,8 @@ impl<'a> View<'a> {
         let shared = if is_costly { self.shared_overlay(range, revision, after, head) } else { None };
         let new_page_overlay = || Overlay::new(head, revision, window.clone(), after, page_bytes);
         let mut overlay = self.extend_overlay(shared.unwrap_or_else(new_page_overlay), head).await?;
-        // New events for earlier pages have evicted this page's keys from the shared overlay, so build a separate one.
+        // The overlay (the result of replaying the log) that all pages of this read share drops its last keys when it
+        // grows too large. If it no longer covers this page, build a separate one.
         if !overlay.range.contains(&window.start) {
             overlay = self.extend_overlay(new_page_overlay(), head).await?;
         }
@@ -263,8 +270,8 @@ impl<'a> View<'a> {
         Ok(overlay)
     }
 
-    /// Returns the overlay that an earlier page of the same range read has cached, or a new one for all of `range`.
-    /// Returns `None` if there is no memory for a new one.
+    /// Returns the overlay (the result of replaying the log) that an earlier page of the same range read has cached, or
+    /// a new one for all of `range`. Returns `None` if there is no memory for a new one.
     fn shared_overlay(&self, range: &KeyRange, revision: i64, after: i64, head: &Head) -> Option<Overlay> {
         let cache = self.cache;
         if let Some(kept) = cache.with_overlays(|kept| kept.take(head, revision, range, after)) {

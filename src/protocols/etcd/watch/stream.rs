@@ -33,7 +33,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// waits for its client to read.
 const ROUND_BYTES: usize = 1 << 20;
 
-/// The server side of one watch stream. Each *round* produces the responses for a stretch of the log.
+/// The server side of one watch stream. Each call of [`Self::run_round`] turns the next rows of the keyspace's log into
+/// responses for the stream's watchers.
 pub(crate) struct WatchStream<'a> {
     cache: &'a KeyspaceCache,
     listener: Listener,
@@ -101,8 +102,8 @@ impl<'a> WatchStream<'a> {
     /// Queues the responses for the next events that the watchers need, and any progress notifications that are due.
     pub async fn run_round(&mut self) -> Result<NextRound, Error> {
         let head = self.cache.cached_head().expect("there was a sync").ensure_open()?;
-        // Collect the woken watchers after reading the head, so that they include every watcher with an event up to
-        // that head.
+        // Collect the woken watchers only after reading the latest revision above, so that they include every watcher
+        // with an event up to that revision.
         for (id, next) in self.listener.take_woken() {
             if let Some(watcher) = self.watchers.get_mut(&id) {
                 watcher.next_revision = watcher.next_revision.max(next);
@@ -110,7 +111,7 @@ impl<'a> WatchStream<'a> {
             }
         }
         // Alternate between the watchers that are nearly up to date and those that are far behind, so that neither
-        // starve.
+        // group starves.
         self.serves_oldest = !self.serves_oldest;
         buggify!(Etcd, "etcd-watch-late");
         let has_all = self.deliver_events(&head).await;
@@ -218,8 +219,8 @@ impl<'a> WatchStream<'a> {
     fn cancel_if_replaced(&mut self, head: &Head) {
         if self.generation != head.generation {
             self.generation = head.generation;
-            // A deleted keyspace has no compacted revision, but clients only read the keys again if the revision is not
-            // zero.
+            // Report a compacted revision of at least 1. A deleted keyspace has none, but clients treat a cancellation
+            // as a compaction, and read the keys again, only if that revision is not zero.
             let first = head.compacted.max(1);
             for id in Vec::from_iter(self.watchers.keys().copied()) {
                 self.cancel_as_compacted(id, head, first, "matrixkv: the keyspace was replaced".into());
@@ -227,8 +228,8 @@ impl<'a> WatchStream<'a> {
         }
     }
 
-    /// Reads a stretch of the log and delivers its events to the watchers positioned within it. Returns false if the
-    /// stream must pause before the next round.
+    /// Reads the next rows of the log, and queues their events for the watchers whose next revision lies in those rows.
+    /// Returns false if the stream must pause, because a read has failed or there is no memory.
     async fn deliver_events(&mut self, head: &Head) -> bool {
         self.cancel_if_replaced(head);
         let behind = self.awake.iter().map(|id| self.watchers[id].next_revision).filter(|next| *next <= head.revision);
@@ -318,8 +319,9 @@ impl<'a> WatchStream<'a> {
         has_all
     }
 
-    /// Returns whether `watcher` has received all events up to `head`. Returns false if it starts beyond the next
-    /// revision, because a client resumes after the reported revision and would then get events from before its start.
+    /// Returns whether `watcher` has received all events up to the revision of `head`, and may be sent a progress
+    /// notification. Returns false for a watcher that starts at a future revision: its client would resume after the
+    /// reported revision, and so get events from before the requested start.
     fn is_caught_up(&self, watcher: &Watcher, head: &Head) -> bool {
         watcher.next_revision == head.revision + 1
             || watcher.next_revision <= head.revision && !self.awake.contains(&watcher.id)

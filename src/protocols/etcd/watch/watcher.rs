@@ -25,8 +25,8 @@ pub(crate) struct Watcher {
     pub id: i64,
     pub request: WatchCreateRequest,
     pub subscription: Subscription,
-    /// The first revision that the watcher has not been sent yet. While its subscription is parked, later revisions
-    /// have no events for it either.
+    /// The first revision that the watcher has not been sent yet. This is not advanced while the watcher sleeps,
+    /// because it is woken by its next event.
     pub next_revision: i64,
     /// Whether the watcher has had no event since the last periodic progress notification was due.
     pub is_idle: bool,

@@ -1,4 +1,4 @@
-//! Applies the log of a keyspace to its current rows and lease attachments, in the background.
+//! Applies the log of a keyspace to its per-key rows and lease attachments, in the background.
 //!
 //! Invariants:
 //! - each write goes through a [`FencedWriter`]. The applied revision alone would not keep a predecessor's delayed
@@ -27,21 +27,21 @@ use crate::{
     mvcc::KeyspaceCache,
 };
 
-/// How long the applier lets commits accumulate, so that each transaction has many rows and a hot key is written only
-/// once.
+/// How long commits may accumulate before they are copied from the log to the per-key rows. Waiting gives each
+/// transaction many rows, and lets a hot key be written only once.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-/// The delay before a failed pass over the log is retried.
+/// The delay before retrying after a failed attempt to apply the log.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The sequencer's background task that copies committed events from the log to the per-key rows.
+/// The write sequencer's background task that copies committed events from the log to the per-key rows.
 pub(crate) struct Applier<'a> {
     writer: &'a Writer,
     cache: &'a KeyspaceCache,
     progress: &'a ApplyProgress,
     fence: FencedWriter<'a>,
-    /// The disk space that the current pass over the log may use.
+    /// The disk space that the batch of log rows being applied may use.
     space: SpacePolicy,
-    /// Whether the last pass failed because the disk is full.
+    /// Whether the last attempt to apply the log failed because the disk is full.
     lacks_space: bool,
 }
 
@@ -52,7 +52,7 @@ impl<'a> Applier<'a> {
         Applier { writer, cache, progress, fence, space: SpacePolicy::Free, lacks_space: false }
     }
 
-    /// Applies the log until the sequencer exits and drops this future.
+    /// Applies the log until the sequencer (the task that orders a keyspace's writes) exits and drops this future.
     pub async fn run(mut self) -> Infallible {
         let host = self.cache.host();
         loop {
@@ -79,9 +79,9 @@ impl<'a> Applier<'a> {
         let head = self.progress.head();
         let mut has_more = false;
         if self.progress.applied() < head.revision {
-            // Applying the whole backlog could use more than half of the disk reserve, after which even a compaction is
-            // rejected. So use the reserve only once all compacted log rows that can be removed are gone, and only if
-            // applying the backlog allows more of them to be removed.
+            // Decide whether applying the log may use the disk reserve. Doing so freely could use up more than half of
+            // the reserve, after which even a compaction is rejected. So allow it only if it frees space: all removable
+            // log rows are already gone, and more compacted rows become removable once they are applied.
             let applied = self.progress.applied();
             let frees_space = head.compacted > applied && self.progress.trimmed() >= applied;
             self.space = if frees_space { SpacePolicy::Reserve } else { SpacePolicy::Free };
@@ -101,8 +101,8 @@ impl<'a> Applier<'a> {
         Ok(has_more)
     }
 
-    /// Applies one stretch of the log and returns the last applied revision. A stretch is about half of the backlog at
-    /// which writes must wait, so that they can continue meanwhile.
+    /// Applies the next batch of log rows, and returns the last applied revision. A batch is about half as large as the
+    /// backlog at which client writes are throttled, so that they can continue meanwhile.
     async fn apply_pass(&mut self, head: &Head) -> Result<i64, Error> {
         let mut writes = PendingWrites::default();
         let mut done = self.progress.applied();
@@ -129,8 +129,8 @@ impl<'a> Applier<'a> {
             let key = &event.key_value().key;
             let old_lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
             let lease = event.new_contents().map_or(0, |kv| kv.lease);
-            // Remove the attachment to the old lease explicitly, even if this same pass has only just added it. An
-            // earlier sequencer's applier may have written that row already.
+            // Always write the removal of the key's attachment to its old lease, even if the attachment is still among
+            // the pending writes. Before a failover, another node may already have stored it.
             if old_lease != lease && old_lease != 0 {
                 writes.insert(rows.attachment(old_lease, key), Edit::Remove, 0);
             }

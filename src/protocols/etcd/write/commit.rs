@@ -1,5 +1,5 @@
-//! Commits changes to a keyspace. Each commit replaces the head, on the condition that it still has the value that this
-//! sequencer wrote last.
+//! Commits changes to a keyspace. Each commit replaces the head (metadata row), on the condition that it still has the
+//! value that this write sequencer wrote last.
 //!
 //! Invariants:
 //! - any number of sequencers may run, but only the one whose id is in the head can commit
@@ -27,19 +27,19 @@ use crate::{
     mvcc::{KeyspaceCache, LogBatch},
 };
 
-/// The maximum number of attempts for a commit whose outcome is unknown. The condition on the head ensures that it is
-/// applied at most once.
+/// The maximum number of attempts for a commit whose outcome is unknown. Retrying is safe, because the commit is a
+/// compare-and-swap and so is applied at most once.
 const COMMIT_ATTEMPTS: usize = 3;
-/// The interval at which an idle sequencer persists the lease clock. A failover extends a checkpointed lease by at most
-/// this much.
+/// The interval at which an idle keyspace persists the clock that lease checkpoints refer to. A failover loses the time
+/// since then, and so extends a lease with a checkpoint by at most this much.
 const LEASE_CLOCK_INTERVAL_MS: u64 = 1500;
 
-/// Holds the head that a sequencer wrote last, and replaces it by compare-and-swap.
+/// Holds the head (the keyspace's metadata row) that a write sequencer wrote last, and replaces it by compare-and-swap.
 pub(super) struct Committer<'a> {
     writer: &'a Writer,
     cache: &'a KeyspaceCache,
     head: Head,
-    /// The encoded value of the head row, or `None` if the row does not exist yet.
+    /// The encoded value of the head (metadata) row, or `None` if the row does not exist yet.
     head_row: Option<Bytes>,
     /// The time up to which [`Head::next_compaction_age_ms`] has been accumulated.
     committed_at: Instant,
@@ -48,15 +48,16 @@ pub(super) struct Committer<'a> {
 }
 
 impl<'a> Committer<'a> {
-    /// Takes over the keyspace by writing a new sequencer id into the head. Fails if the head no longer has the id
-    /// `predecessor`.
+    /// Takes over the keyspace by writing a new id for its write sequencer into the head (metadata) row. Fails if the
+    /// head no longer has the id `predecessor`.
     pub async fn take_over(writer: &'a Writer, predecessor: u64) -> Result<Committer<'a>, Error> {
         let cache = &*writer.cache;
         let host = cache.host();
         let head_row = cache.storage().get(cache.rows.head()).await?;
         let head = Head::decode_row(head_row.as_ref())?.ensure_open()?;
-        // Give up if a third sequencer has taken over in the meantime. It may have acknowledged keep-alives that the
-        // lease timers received from the predecessor do not reflect.
+        // Give up if another sequencer (the task that orders a keyspace's writes) has replaced `predecessor` in the
+        // meantime. It may have acknowledged keep-alives that are missing from the lease timers which `predecessor`
+        // handed over.
         if head.sequencer != predecessor {
             return Err(Cause::Deposed.into());
         }
@@ -81,19 +82,21 @@ impl<'a> Committer<'a> {
         &self.progress
     }
 
-    /// Reads the head, and fails with [`Cause::Deposed`] if another writer has changed it.
+    /// Reads the head (the keyspace's metadata row), and fails with [`Cause::Deposed`] if another writer has changed
+    /// it.
     pub async fn confirm_head(&self) -> Result<(), Error> {
         if self.cache.sync_head().await? == self.head { Ok(()) } else { Err(Cause::Deposed.into()) }
     }
 
-    /// Does the periodic work of an idle sequencer: publishes the applied revision, runs automatic compaction, and
-    /// detects a takeover. `active_for` is the time since this sequencer took over.
+    /// Does the periodic work of an idle sequencer (the task that orders a keyspace's writes): publishes the applied
+    /// revision, runs automatic compaction, and detects a takeover. `active_for` is the time since this sequencer took
+    /// over.
     pub async fn tick(&mut self, active_for: Duration) -> Result<(), Error> {
         self.retention = self.cache.shared.retention();
         let next = self.next_head();
         let published_fields = |head: &Head| (head.applied, head.compacted, head.next_compaction);
-        // A new sequencer persists the lease clock sooner. Otherwise, frequent failovers would keep the clock from
-        // advancing.
+        // Persist the lease clock at shorter intervals right after a takeover. Otherwise the clock would never advance
+        // under frequent failovers, and leases would never expire.
         let interval = LEASE_CLOCK_INTERVAL_MS.min(active_for.as_millis() as u64 / 3);
         let is_clock_due =
             next.lease_time >= self.head.lease_time + interval && self.writer.state().leases.has_checkpoints();
@@ -116,7 +119,7 @@ impl<'a> Committer<'a> {
         Ok(())
     }
 
-    /// Returns the head for a next commit that changes no key.
+    /// Returns the head (the keyspace's metadata row) for a next commit that changes no key.
     pub fn next_head(&self) -> Head {
         let elapsed = self.cache.host().now().since(self.committed_at).as_millis() as u64;
         let commits = self.head.commits + 1;
@@ -126,8 +129,8 @@ impl<'a> Committer<'a> {
         next.lease_time = self.writer.state().lease_time(self.head.sequencer, now).unwrap_or(next.lease_time);
         let is_due =
             |retention: Duration| !retention.is_zero() && Duration::from_millis(next_compaction_age_ms) >= retention;
-        // Check the current retention period too. The cached one is refreshed only by `tick`, which a busy sequencer
-        // skips.
+        // Also check the retention period as it is configured right now. `self.retention` is refreshed only by `tick`,
+        // which does not run while writes keep arriving.
         if is_due(self.retention) && is_due(self.cache.shared.retention()) {
             probe!(Etcd, next.next_compaction > next.compacted, "an etcd keyspace is compacted by its retention");
             next.compacted = next.compacted.max(next.next_compaction);
@@ -136,7 +139,8 @@ impl<'a> Committer<'a> {
         next
     }
 
-    /// Atomically replaces the head with `next`, appends the log row `row`, and applies `writes`.
+    /// Atomically replaces the head (the keyspace's metadata row) with `next`, appends the log row `row`, and applies
+    /// `writes`.
     pub async fn commit(
         &mut self,
         next: Head,
@@ -157,8 +161,8 @@ impl<'a> Committer<'a> {
         planted!(EtcdCommitOnAnyHead, let unchanged = Test::When(When::Always));
         let mut conditions = vec![(rows.head(), unchanged)];
         if row.is_some() && self.head.is_unused() && !self.cache.name.is_empty() {
-            // The first write to a keyspace and `ctl etcd give` must exclude each other, or the user would have two
-            // keyspaces.
+            // The first write to a user's keyspace must not race with `ctl etcd give`, which assigns the default
+            // keyspace to a user. If both succeeded, the user would have two keyspaces.
             match self.cache.shared.read_default_owner().await? {
                 None => conditions.push((default_owner_key(), Test::When(When::Absent))),
                 Some(owner) if *owner == self.cache.name => return Err(KeyspaceCache::replaced_error()),
@@ -174,11 +178,13 @@ impl<'a> Committer<'a> {
         self.swap_head(program, &next_row, space).await?;
         let now = self.cache.host().now();
         self.writer.state().record_commit(now.since(began), now);
-        // Decode the encoded row for the tail, so that the cache does not keep any request's buffer alive.
+        // Decode the log row from its encoded bytes before caching it. The original events are slices of request
+        // buffers, which the cache would keep alive.
         let batch = row.map(|row| LogBatch::decode(row).expect("it was just encoded"));
         self.cache.update(Some(&self.head), &next, Vec::from_iter(batch.clone()));
         self.progress.committed(&next, batch.as_deref());
-        // Advance by whole milliseconds only. Otherwise, frequent commits would lose the fractions.
+        // Advance `committed_at` only by the whole milliseconds that were added to the compaction age. Setting it to
+        // the current time would drop a fraction with every commit.
         self.committed_at = self.committed_at + Duration::from_millis(elapsed.as_millis() as u64);
         self.head = next;
         self.head_row = Some(next_row);

@@ -1,4 +1,4 @@
-//! Writes current rows and lease attachments in such a way that a delayed transaction cannot overwrite a newer row.
+//! Writes per-key rows and lease attachments in such a way that a delayed transaction cannot overwrite a newer row.
 //!
 //! Each transaction is conditional on the applier's *token* in a fence row. A transaction commits in its first shard,
 //! while its keys in other shards stay locked for three round trips. Each shard therefore gets its own transactions,
@@ -26,8 +26,7 @@ use crate::{
     mvcc::KeyspaceCache,
 };
 
-/// The maximum number of rows that the applier or the trimmer writes in one transaction. A transaction is limited to
-/// 1,024 keys.
+/// The maximum number of rows in one transaction that applies or trims the log. A transaction is limited to 1,024 keys.
 pub(super) const TXN_KEYS_MAX: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
 /// The memory of a row in a [`PendingWrites`], in addition to its key and value.
 const ROW_OVERHEAD: usize = 128;
@@ -59,7 +58,7 @@ impl PendingWrites {
 /// Writes the applier's rows under a fencing token, which invalidates earlier transactions that may still be in flight.
 pub(super) struct FencedWriter<'a> {
     cache: &'a KeyspaceCache,
-    /// The id of the sequencer that this applier belongs to.
+    /// The id of the write sequencer that this log applier belongs to.
     sequencer_id: u64,
     /// The current fencing token. `None` if a new one is needed, because a transaction with the old one may still be in
     /// flight.
@@ -111,8 +110,8 @@ impl<'a> FencedWriter<'a> {
         let rows = &self.cache.rows;
         let writes =
             rows.lane_fences().chain([rows.legacy_fence()]).map(|fence| (fence, Edit::Put(number_value(token))));
-        // A delayed copy of this write is safe, because its token was never used. It only makes the then current token
-        // fail and be replaced.
+        // It is safe if this write fails and takes effect later. Its token has never been used, so it authorizes no old
+        // transaction. It only invalidates the token in use at that time, which is then replaced.
         let result = self
             .cache
             .storage()
@@ -155,8 +154,8 @@ impl<'a> FencedWriter<'a> {
         space: SpacePolicy,
     ) -> Result<(), Error> {
         let mut program = self.cache.fenced_program(self.sequencer_id, rows);
-        // Make the transaction conditional on the token in its own fence row. If all concurrent transactions checked
-        // the single applier row, they would contend for its lock.
+        // Replace the default condition, which tests one row for the whole keyspace, with a test of the fencing token
+        // in the row `fence`. Each concurrent transaction has its own such row, so they do not contend for a lock.
         program.conditions = vec![(fence.clone(), Test::Value(number_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");
         let result = self.cache.storage().transact(program, space).await?;

@@ -1,5 +1,5 @@
-//! The background task that follows a keyspace. It runs on nodes whose clients have used the keyspace, and on nodes
-//! that keep its leases running.
+//! The background task that keeps a node's cache of a keyspace fresh, and the keyspace's leases expiring. It runs on
+//! nodes whose clients have used the keyspace, and on nodes that have found leases in it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,11 +10,13 @@ use super::{
 };
 use crate::format::call::Command;
 
-/// The delay after a failed request, and between polls while the sequencer is moving.
+/// The delay after a failed request, and between polls while the sequencer (the task that orders a keyspace's writes)
+/// is moving.
 const RETRY_DELAY: Duration = Duration::from_millis(160);
 
-/// Keeps a sequencer running on the leader of the head's shard, so that leases expire even if no client writes. Also
-/// keeps this node's cached applied revision fresh and, while there are watch streams, the log tail as well.
+/// Keeps a write sequencer running on the leader of the shard with the keyspace's head (metadata) row, so that leases
+/// expire even if no client writes. Also keeps this node's cached applied revision fresh and, while there are watch
+/// streams, the cached log tail as well.
 pub(crate) async fn follow(writer: Arc<Writer>) {
     let cache = &writer.cache;
     let host = cache.host();
@@ -22,8 +24,8 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
     loop {
         cache.evict_unused_history();
         if cache.may_be_replaced() {
-            // Check whether this keyspace's user has inherited the default keyspace. Caching that ends the streams on
-            // this one. After an error, the next iteration retries.
+            // Check whether `ctl etcd give` has assigned the default keyspace to this keyspace's user. The result is
+            // cached, and ends this keyspace's streams. After an error, the next iteration retries.
             let _ = cache.shared.read_default_owner().await;
         }
         let before = cache.cached_head();
@@ -31,8 +33,8 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
         let revision = before.as_ref().map_or(0, |head| head.revision);
         let target = locator.target(&writer);
         let usual_target = SequencerLocator::default().target(&writer);
-        // Poll faster while the sequencer moves: calls to a frozen sequencer end only when this node learns of its
-        // successor.
+        // Poll faster while the sequencer (the task that orders the keyspace's writes) is moving to another node. If
+        // its old node is frozen, pending calls to it are abandoned only once this node learns of the new one.
         let is_moving = before.as_ref().is_some_and(|head| head.node != 0 && Some(head.node) != usual_target);
         let pause =
             if is_moving { Some(RETRY_DELAY) } else { (!is_watched && !locator.has_failed()).then_some(FOLLOW_TIMEOUT) };
@@ -54,7 +56,7 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
         };
         let has_failed = reply.is_err();
         let is_current = match (reply.ok().and_then(|reply| reply.head), before, cache.cached_head()) {
-            // The sequencer runs on this node, and has already updated the cached tail.
+            // The cache already has the new revision, as happens when this node commits the keyspace's writes itself.
             (Some(head), _, Some(known)) if known == *head && head.revision > revision => true,
             (Some(head), Some(before), _) if !is_watched && head.generation == before.generation => {
                 if head.commits > before.commits {
@@ -64,8 +66,8 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
             }
             _ => false,
         };
-        // A node that could not read the keyspace's head keeps rejecting requests until such a read succeeds, so force
-        // one.
+        // A node that could not read the keyspace's head (metadata) row keeps rejecting requests until such a read
+        // succeeds, so force one.
         let must_sync = !is_current || cache.unreachable_for() > FOLLOW_TIMEOUT;
         if must_sync && cache.sync_head().await.is_err() || has_failed {
             host.sleep(RETRY_DELAY).await;

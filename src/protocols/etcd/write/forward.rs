@@ -1,5 +1,5 @@
-//! Batches the concurrent writes of a node's clients, and forwards them to the sequencer in one call. A call between
-//! nodes, with its task and timers, costs more than evaluating a put.
+//! Batches the concurrent writes of a node's clients, and forwards them to the sequencer (the task that orders a
+//! keyspace's writes) in one call. A call between nodes, with its task and timers, costs more than evaluating a put.
 //!
 //! Invariant: each write gets its own result. Only a failure of the call itself affects all of them (workload `etcd`).
 
@@ -25,7 +25,8 @@ use crate::{
 /// The maximum size of a write that is batched. A larger write gains nothing from batching, and is sent alone.
 const WRITE_BYTES_MAX: usize = 16 << 10;
 
-/// The interval at which a pending call checks whether the sequencer has moved to another node.
+/// The interval at which a pending call checks whether the sequencer (the task that orders a keyspace's writes) has
+/// moved to another node.
 pub(super) const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The wire format of one write in a forwarded batch.
@@ -38,8 +39,9 @@ struct ForwardedWrite {
     is_put: bool,
 }
 
-/// Returns whether `branch` either only reads, or only writes without returning previous values. A large response then
-/// implies that nothing was written, so it can safely be dropped.
+/// Returns whether a transaction with this `branch` may be forwarded in a batch: it must either only read, or only
+/// write without returning previous values. A response that is too large for the batch then comes from a read, which
+/// can safely be repeated.
 fn is_batchable_branch(branch: &[RequestOp]) -> bool {
     let ops = || branch.iter().filter_map(RequestOp::op);
     ops().all(|op| matches!(op, Op::Range(_)))
@@ -67,7 +69,8 @@ pub(crate) async fn send(
     timeout: Duration,
 ) -> Result<Reply, Error> {
     let cache = &writer.cache;
-    // Do not batch a late retry: it has little time left, and the batch uses the shortest timeout of its writes.
+    // Send a retry with little time left on its own. A batch uses the shortest timeout of its writes, so the retry
+    // would shorten the timeout of all others.
     let Some(write) = encode_if_batchable(command).filter(|_| timeout > cache.limits().request_timeout * 9 / 10)
     else {
         return Box::pin(call(cache, node, command.clone(), timeout)).await;
@@ -79,8 +82,9 @@ pub(crate) async fn send(
     replied.await.unwrap_or(Err(Error::UNKNOWN))
 }
 
-/// Sends `command` to `node`, and gives up soon after another node has taken over the sequencer. A frozen node neither
-/// responds nor closes its connections, so the call would otherwise hang until its timeout.
+/// Sends `command` to `node`, and gives up soon after another node has taken over the sequencer (the task that orders a
+/// keyspace's writes). A frozen node neither responds nor closes its connections, so the call would otherwise hang
+/// until its timeout.
 async fn call(cache: &KeyspaceCache, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
     let host = cache.host();
     let sequencer = cache.cached_head().map(|head| head.sequencer);
@@ -88,7 +92,8 @@ async fn call(cache: &KeyspaceCache, node: u64, command: Command, timeout: Durat
         loop {
             host.sleep(MOVE_CHECK_INTERVAL).await;
             if cache.cached_head().is_some_and(|head| Some(head.sequencer) != sequencer && head.node != node) {
-                // Wait a little longer: after an orderly handover, the old sequencer's response is still on its way.
+                // Wait a little longer: after an orderly handover, the old write sequencer's response is still on its
+                // way.
                 return host.sleep(host.scale_timeout(MOVE_CHECK_INTERVAL)).await;
             }
         }
@@ -117,7 +122,7 @@ async fn send_oldest_batch(writer: Arc<Writer>) {
     }
 }
 
-/// Submits a forwarded batch of writes to the sequencer on this node, and collects their results.
+/// Submits a forwarded batch of writes to the write sequencer on this node, and collects their results.
 pub(crate) async fn execute(writer: &Arc<Writer>, writes: Vec<Bytes>, timeout: Duration) -> Result<Reply, Error> {
     let writes = writes.into_iter().map(decode).collect::<Result<Vec<ForwardedWrite>, _>>()?;
     let cache = &writer.cache;

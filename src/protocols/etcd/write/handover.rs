@@ -1,4 +1,4 @@
-//! Moves a keyspace's sequencer to the node that leads the shard of the head.
+//! Moves a keyspace's write sequencer to the node that leads the shard of the head (metadata row).
 //!
 //! A new sequencer first asks its predecessor to *resign*. The predecessor does so between two rounds: it stops
 //! acknowledging keep-alives, and responds with the remaining time of each lease. A predecessor in a long round
@@ -21,21 +21,22 @@ use crate::{
     mvcc::KeyspaceCache,
 };
 
-/// How long a new sequencer waits for a response from the node of the sequencer that it replaces. A failover from an
-/// unresponsive node is delayed by this much.
+/// How long a new sequencer (the task that orders a keyspace's writes) waits for a response from the node of the
+/// sequencer that it replaces. A failover from an unresponsive node is delayed by this much.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a node waits for its sequencer to finish the current batch of commands, after being asked to make it
-/// resign.
+/// How long a node waits for its sequencer (the task that orders a keyspace's writes) to finish the current batch of
+/// commands, after being asked to make it resign.
 pub(super) const ROUND_TIMEOUT: Duration = Duration::from_millis(300);
-/// The minimum time without progress after which a sequencer counts as stalled, assuming low network latency.
+/// The minimum time without progress after which a sequencer (the task that orders a keyspace's writes) counts as
+/// stalled, assuming low network latency.
 const STALL_TIMEOUT: Duration = Duration::from_millis(800);
-/// How long a stopping node tries to hand over a sequencer. It keeps trying beyond that only while the sequencer is
-/// working on a batch of commands.
+/// How long a stopping node tries to hand over a sequencer (the task that orders a keyspace's writes). It keeps trying
+/// beyond that only while the sequencer is working on a batch of commands.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between two handover attempts of a stopping node.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Asks the sequencer of `head` to resign, and returns the remaining time of each lease. The map is empty in a
+/// Asks the write sequencer of `head` to resign, and returns the remaining time of each lease. The map is empty in a
 /// failover. `head` must have been read after `began`.
 pub(super) async fn request_resignation(
     writer: &Writer,
@@ -50,8 +51,9 @@ pub(super) async fn request_resignation(
     if head.node == 0 {
         return Ok(BTreeMap::new());
     }
-    // Require proof that this node has led the head's shard since the takeover began. A node with a hung disk still
-    // believes that it is the leader, and would keep taking the sequencer back.
+    // Take over only if a linearizable read has confirmed since `began` that this node leads the shard with the
+    // keyspace's head (metadata) row. A node with a hung disk still believes that it is the leader, and would keep
+    // taking the keyspace back from the real one.
     if !host.has_led_since(&cache.rows.head(), began) {
         return Err(Cause::NoLeader.into());
     }
@@ -79,8 +81,9 @@ pub(super) fn resign(writer: &Writer, sequencer_id: u64) -> Reply {
     Reply { leases, remaining_millis, ..Reply::default() }
 }
 
-/// Replies to a [`Command::Resign`] that the sequencer has not handled within [`ROUND_TIMEOUT`]. Fails with
-/// [`Cause::Busy`] if the sequencer is still making progress, and otherwise makes it resign.
+/// Replies to a [`Command::Resign`] that the sequencer (the task that orders a keyspace's writes) has not handled
+/// within [`ROUND_TIMEOUT`]. Fails with [`Cause::Busy`] if the sequencer is still making progress, and otherwise makes
+/// it resign.
 pub(super) fn resign_if_stalled(writer: &Writer, sequencer_id: u64) -> Result<Reply, Error> {
     let host = writer.host();
     let timeout = host.scale_timeout(STALL_TIMEOUT);
@@ -94,20 +97,23 @@ pub(super) fn resign_if_stalled(writer: &Writer, sequencer_id: u64) -> Result<Re
     Ok(resign(writer, sequencer_id))
 }
 
-/// Returns the node that should run the sequencer, unless that is this node.
+/// Returns the node that should run the sequencer (the task that orders a keyspace's writes), unless that is this node.
 fn successor(cache: &KeyspaceCache) -> Option<u64> {
     let host = cache.host();
     host.leader_of(&cache.rows.head(), 0).filter(|leader| *leader != host.identity().1)
 }
 
-/// Asks `node` to start a sequencer, which it does if it leads the shard of the head.
+/// Asks `node` to start a write sequencer, which it does if it leads the shard of the head (the keyspace's metadata
+/// row).
 async fn request_takeover(cache: &KeyspaceCache, node: u64) {
-    // Ignore the result: the caller reads the head to see whether the sequencer has moved.
+    // Ignore the result: the caller reads the head (the keyspace's metadata row) to see whether the write sequencer has
+    // moved.
     let _ = cache.call(node, Command::Follow(0), cache.host().scale_timeout(RESPONSE_TIMEOUT)).await;
 }
 
-/// Hands over the sequencer of a stopping node, and waits until the head specifies another node. Waiting is necessary
-/// because this node may not know the new leader yet, and because it must still send its reply to the successor.
+/// Hands over the sequencer (the task that orders a keyspace's writes) of a stopping node, and waits until another node
+/// has taken over. Waiting is necessary because this node may not know the new leader yet, and because it must still
+/// send its lease timers to the successor.
 pub(crate) async fn hand_over(writer: &Writer) {
     let cache = &writer.cache;
     let host = cache.host();

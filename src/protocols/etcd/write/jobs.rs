@@ -1,4 +1,4 @@
-//! The commands that are queued for a keyspace's sequencer on this node, and the selection of the next batch.
+//! The commands that are queued for a keyspace's write sequencer on this node, and the selection of the next batch.
 
 use std::collections::VecDeque;
 
@@ -15,7 +15,8 @@ use crate::format::{
 /// transaction is limited to 1,024 keys.
 const COMMANDS_MAX: usize = 500;
 
-/// A command that is queued for the sequencer, with the channel for its result.
+/// A command that is queued for the sequencer (the task that orders a keyspace's writes), with the channel for its
+/// result.
 pub(crate) struct Job {
     pub command: Command,
     /// The time at which the caller stops waiting.
@@ -30,13 +31,13 @@ impl Job {
     }
 }
 
-/// The jobs that a sequencer has accepted. They live outside its future, which a resignation can cancel at any time, so
-/// that they can still be failed afterwards.
+/// The commands that a sequencer (the task that orders a keyspace's writes) has accepted. They are stored outside its
+/// future, which a handover can cancel at any time, so that their callers can still be sent an error.
 #[derive(Default)]
 pub(super) struct Jobs {
     /// The jobs that are waiting for a later batch.
     pub queue: VecDeque<Job>,
-    /// The jobs that the sequencer is evaluating and committing together.
+    /// The jobs that the sequencer (the task that orders a keyspace's writes) is evaluating and committing together.
     pub batch: VecDeque<Job>,
     /// Whether the commit of `batch` has been sent, so that it may take effect.
     pub is_commit_sent: bool,
@@ -48,7 +49,7 @@ impl Jobs {
         self.batch.drain(first..).rev().for_each(|job| self.queue.push_front(job));
     }
 
-    /// Fails all jobs, because the sequencer has exited with the error `error`.
+    /// Fails all jobs, because the sequencer (the task that orders a keyspace's writes) has exited with `error`.
     pub fn fail(self, error: Error) {
         // A job that was not part of a commit certainly had no effect, so its caller may retry.
         let not_done = if error.may_have_happened() { Cause::Deposed.into() } else { error };
@@ -58,8 +59,8 @@ impl Jobs {
     }
 }
 
-/// Removes and returns a request that tells the sequencer with the id `sequencer_id` to resign, if its sender is still waiting.
-/// Any other requests to resign that are queued before it are rejected.
+/// Removes and returns a request that tells the write sequencer with the id `sequencer_id` to resign, if its sender is
+/// still waiting. Any other requests to resign that are queued before it are rejected.
 pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, sequencer_id: u64) -> Option<Job> {
     while let Some(index) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {
         let job = jobs.remove(index).expect("it was found");
@@ -71,8 +72,8 @@ pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, sequencer_id: u64) -
     None
 }
 
-/// Removes the next batch of runnable jobs from `jobs`. Writes stay queued while the applier lags, and jobs that are
-/// past their deadline are failed.
+/// Removes the next batch of runnable jobs from `jobs`. Writes stay queued while the log applier lags, and jobs that
+/// are past their deadline are failed.
 pub(crate) fn take_batch(jobs: &mut VecDeque<Job>, capacity: WriteCapacity, now: Instant) -> VecDeque<Job> {
     let mut batch = VecDeque::new();
     let mut deferred = Vec::new();
@@ -84,7 +85,8 @@ pub(crate) fn take_batch(jobs: &mut VecDeque<Job>, capacity: WriteCapacity, now:
         } else if capacity == WriteCapacity::DiskFull && job.command.needs_space() {
             job.respond(Err(Cause::NoSpace.into()));
         } else if capacity == WriteCapacity::DiskFull && job.command.only_deletes() {
-            // Run a deletion alone, so that its rejection cannot also fail a compaction in the same batch.
+            // On a full disk, run a deletion in a batch of its own. It may be rejected for lack of space, which must
+            // not also fail a compaction in the same batch.
             if batch.is_empty() {
                 batch.push_back(job)
             } else {

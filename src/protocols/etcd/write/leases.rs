@@ -1,5 +1,5 @@
-//! The timers of a keyspace's leases, which exist only on the sequencer's node. A failover resets each lease to its
-//! full TTL. So does an *outage*, a period in which no keep-alive could be acknowledged.
+//! The timers of a keyspace's leases, which exist only on the write sequencer's node. A failover resets each lease to
+//! its full TTL. So does an *outage*, a period in which no keep-alive could be acknowledged.
 //!
 //! With `etcd.lease-checkpoints`, a long lease is extended only by the duration of the failover or outage. Its row gets
 //! a *checkpoint*: the expiry time on a clock that is stored in the head and pauses during outages. The row is
@@ -31,12 +31,12 @@ pub(crate) const TTL_MIN: i64 = 2;
 /// The maximum TTL of a lease in seconds, as in etcd.
 pub(crate) const TTL_MAX: i64 = 9_000_000_000;
 
-/// The time without a successful read of the head after which the cluster or this node counts as having had an outage.
-/// It is less than two thirds of the minimum TTL, the margin that clients leave when they send keep-alives.
+/// If no keep-alive could be acknowledged for this long, that counts as an outage, for which leases are extended. It is
+/// less than two thirds of the minimum TTL, because clients renew a lease when two thirds of its TTL are left.
 const OUTAGE_THRESHOLD: Duration = Duration::from_millis(1200);
 
-/// The TTL in seconds above which a lease counts as long. A long lease gets a checkpoint once it has not been renewed
-/// for this time or for half its TTL, whichever is shorter.
+/// The TTL in seconds above which a lease counts as long. The expiry time of a long lease is stored in a checkpoint
+/// once the lease has not been renewed for this time or for half its TTL, whichever is shorter.
 const LONG_LEASE_SECONDS: Threshold<i64> = threshold!("etcd-long-lease-seconds", 10);
 
 /// The timer of one lease.
@@ -76,7 +76,8 @@ pub(super) struct LeaseClock {
 pub(super) enum TimerRestart {
     /// The timer was restarted with the given TTL. The TTL is zero if the lease does not exist.
     Done(i64),
-    /// The keep-alive must wait, because the sequencer's pending commit may grant, revoke or checkpoint the lease.
+    /// The keep-alive must wait, because the write sequencer's pending commit may grant, revoke or checkpoint the
+    /// lease.
     CommitPending,
     /// The checkpoint in the given lease row must be cleared first.
     HasCheckpoint(LeaseRow),
@@ -91,10 +92,11 @@ pub(crate) struct Leases {
     by_checkpoint_time: BTreeSet<(Instant, i64)>,
     /// The number of leases that have a checkpoint.
     checkpoints: usize,
-    /// The leases that the sequencer's pending commit may grant, revoke or checkpoint. Their keep-alives wait for its
-    /// outcome.
+    /// The leases that the write sequencer's pending commit may grant, revoke or checkpoint. Their keep-alives wait for
+    /// its outcome.
     changing: BTreeSet<i64>,
-    /// The last time at which a keep-alive could have been acknowledged.
+    /// The last time at which the cluster was available enough to acknowledge a keep-alive. A long gap since then is an
+    /// outage.
     last_available: Instant,
     /// The clock for lease checkpoints, or `None` if checkpoints are disabled.
     clock: Option<LeaseClock>,
@@ -115,8 +117,9 @@ impl LeaseClock {
         self.time + moment.since(self.since).as_millis() as u64
     }
 
-    /// Returns the remaining time of a lease with this `checkpoint` after a failover or an outage. The lease gets the
-    /// [`grace_period`] only once, because otherwise frequent failovers would keep it alive forever.
+    /// Returns the remaining time of a lease with this `checkpoint` after a failover or an outage. That is at least the
+    /// [`grace_period`], but the lease never outlives its checkpoint by more than one such period. Otherwise frequent
+    /// failovers would keep it alive forever.
     fn remaining(self, checkpoint: LeaseCheckpoint, now: Instant) -> Duration {
         let deadline = Duration::from_millis(checkpoint.deadline);
         let time = Duration::from_millis(self.millis_at(now));
@@ -144,8 +147,9 @@ impl Leases {
         self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended: false, checkpoint_state });
     }
 
-    /// Starts the timer of a lease that a new sequencer has loaded. Any checkpoint in `row` must be valid. `remaining` is
-    /// the remaining time that the previous sequencer handed over, or `None` after a failover.
+    /// Starts the timer of a lease that a new sequencer (the task that orders a keyspace's writes) has loaded. Any
+    /// checkpoint in `row` must be valid. `remaining` is the time left that the previous sequencer handed over, or
+    /// `None` after a failover.
     pub fn start(&mut self, row: LeaseRow, remaining: Option<Duration>, now: Instant) {
         let by_checkpoint = row
             .checkpoint
@@ -210,9 +214,9 @@ impl Leases {
         if self.changing.contains(&id) { TimerRestart::CommitPending } else { restart }
     }
 
-    /// Records that a keep-alive could have been acknowledged at `now`, and extends the leases if this ends an outage.
-    /// A short lease gets its full TTL back. Until its next keep-alive, further outages add only their own duration,
-    /// because otherwise no lease would ever expire in a permanently slow cluster.
+    /// Records that the cluster could acknowledge a keep-alive at `now`. If that ends an outage, extends the leases.
+    /// The first outage since a lease's last keep-alive gives a short lease its full TTL back. Further outages add only
+    /// their own duration, because otherwise no lease would ever expire in a permanently slow cluster.
     pub fn record_available(&mut self, now: Instant) {
         let lost = now.since(self.last_available).saturating_sub(OUTAGE_THRESHOLD);
         self.last_available = now;
@@ -318,19 +322,19 @@ impl Leases {
         expired
     }
 
-    /// Marks leases that the sequencer's pending commit may grant or revoke, so that their keep-alives wait.
+    /// Marks leases that the write sequencer's pending commit may grant or revoke, so that their keep-alives wait.
     pub fn mark_changing(&mut self, ids: impl IntoIterator<Item = i64>) {
         self.changing.extend(ids);
     }
 
-    /// Clears the set of changing leases, once the outcome of the sequencer's commit is known. Returns whether there
-    /// were any.
+    /// Clears the set of changing leases, once the outcome of the write sequencer's commit is known. Returns whether
+    /// there were any.
     pub fn clear_changing(&mut self) -> bool {
         !mem::take(&mut self.changing).is_empty()
     }
 
-    /// Returns the remaining time of each lease, for the next sequencer. Leases that a pending commit is changing are
-    /// omitted, because that commit may have replaced them.
+    /// Returns the remaining time of each lease, for the next sequencer (the task that orders a keyspace's writes).
+    /// Leases that a pending commit is changing are omitted, because that commit may have replaced them.
     pub fn hand_over(&mut self, now: Instant) -> BTreeMap<i64, Duration> {
         // Account for an ongoing outage first, so that it does not count against the leases.
         self.record_available(now);

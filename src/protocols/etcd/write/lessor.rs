@@ -1,5 +1,5 @@
-//! Serves lease keep-alives outside the sequencer's queue of writes, so that a busy sequencer neither delays them nor
-//! looks like an outage.
+//! Serves lease keep-alives outside the write sequencer's queue of writes, so that a busy sequencer neither delays them
+//! nor looks like an outage.
 //!
 //! Invariant: a keep-alive is acknowledged only if the head still has the sequencer's id after the timer has restarted.
 //! A successor's timers start later than that, because it loads the leases after writing its own id
@@ -29,11 +29,11 @@ use crate::{
     mvcc::KeyspaceCache,
 };
 
-/// The interval at which the sequencer reads the head in order to detect outages.
+/// The interval at which the write sequencer reads the head (the keyspace's metadata row) in order to detect outages.
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Returns the id and the time of the lease clock with which a new sequencer continues after `head`. Both are zero if
-/// lease checkpoints are disabled.
+/// Returns the id and the time of the lease clock with which a new sequencer (the task that orders a keyspace's writes)
+/// continues after `head`. Both are zero if lease checkpoints are disabled.
 pub(super) fn initial_lease_clock(cache: &KeyspaceCache, head: &Head) -> (u64, u64) {
     if !cache.limits().lease_checkpoints {
         return (0, 0);
@@ -49,8 +49,8 @@ pub(super) fn rollback_count(cache: &KeyspaceCache, id: i64) -> Option<u64> {
     Some(host.restore_number().wrapping_add(recoveries))
 }
 
-/// Loads the leases for the new sequencer of `head`. Each lease gets its full TTL, unless it has a valid checkpoint or
-/// the predecessor has handed over its time in `remaining`.
+/// Loads the leases for the new write sequencer of `head`. Each lease gets its full TTL, unless it has a valid
+/// checkpoint or the predecessor has handed over its time in `remaining`.
 pub(super) async fn load_leases(
     cache: &KeyspaceCache,
     head: &Head,
@@ -75,8 +75,9 @@ pub(super) async fn load_leases(
         let id = row.id;
         row.checkpoint.take_if(|stored| stored.clock != head.lease_clock);
         if row.checkpoint.is_some() {
-            // Fail if the rollback count is unknown, rather than treat the checkpoint as void. Keep-alives do not clear
-            // a void checkpoint, so a later sequencer that found it valid would expire the lease early.
+            // Fail if the shard's number of rollbacks is unknown, rather than ignore the checkpoint. A keep-alive would
+            // not remove an ignored checkpoint from the lease's row, so after the next failover it could count as valid
+            // and expire the lease early.
             let rollbacks =
                 rollback_count(cache, id).ok_or_else(|| Error::unavailable("the shard of a lease is not known"))?;
             row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
@@ -118,8 +119,9 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
     }
 }
 
-/// Removes the checkpoint from a lease row, and renews the lease. A missing checkpoint can only extend a lease, so this
-/// write bypasses the sequencer's commits and is harmless if delayed.
+/// Removes the checkpoint (the stored expiry time) from a lease's row, and renews the lease. The write does not go
+/// through the keyspace's ordered commits. That is safe even if it is delayed, because removing a checkpoint can only
+/// extend a lease.
 async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
     probe!(Etcd, "an etcd keep-alive clears the checkpoint of its lease");
     let key = writer.cache.rows.lease(row.id);
@@ -132,8 +134,8 @@ async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
     let now = writer.host().now();
     let mut state = writer.state();
     state.leases.forget_checkpoint(row, now);
-    // Renew under the same lock. Otherwise the sequencer could store the same checkpoint again, and a concurrent
-    // keep-alive would consider it cleared.
+    // Renew the lease before releasing the lock. Otherwise an identical checkpoint could be written in between, and a
+    // concurrent keep-alive that has just removed the old one would wrongly mark the new one as removed.
     state.renew(row.id, now);
     Ok(())
 }
@@ -157,8 +159,8 @@ pub(super) async fn watch_for_outages(writer: &Writer, sequencer: u64) -> Infall
 async fn can_ack_keep_alive(writer: &Writer, sequencer: u64) -> bool {
     let cache = &writer.cache;
     let blocked = writer.state().leases.next_with_checkpoint();
-    // If that lease has a checkpoint, its keep-alive must write the lease row, which may be in a different shard than
-    // the head.
+    // If the next lease to expire has a checkpoint, its keep-alive must write the lease row, which may be in a
+    // different shard than the head (the keyspace's metadata row).
     let read_row = async {
         let Some(id) = blocked else { return true };
         cache.storage().get(cache.rows.lease(id)).await.is_ok()

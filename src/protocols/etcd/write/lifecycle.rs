@@ -1,5 +1,5 @@
-//! The lifecycle of a keyspace's sequencer on one node, as plain data: its phase, its lease timers and their handover,
-//! and whether the disks are full.
+//! The lifecycle of a keyspace's write sequencer on one node, as plain data: its phase, its lease timers and their
+//! handover, and whether the disks are full.
 //!
 //! Invariants:
 //! - a node runs at most one sequencer per keyspace, and a sequencer runs one round at a time (asserted);
@@ -13,29 +13,30 @@ use matrixkv_base::types::Instant;
 use super::leases::{Leases, TimerRestart};
 use crate::format::rows::LeaseRow;
 
-/// A sequencer counts as stalled after making no progress for a fixed timeout plus this many times its average commit
-/// latency.
+/// A sequencer (the task that orders a keyspace's writes) counts as stalled after making no progress for a fixed
+/// timeout plus this many times its average commit latency.
 const STALL_COMMIT_FACTOR: u32 = 4;
 /// The smoothing factor of the moving average of the commit latency. Each new sample has a weight of one divided by
 /// this number.
 const COMMIT_TIME_SMOOTHING: u32 = 8;
-/// How long writes are rejected without an attempt after a commit has failed on a full disk. Other commands can run
-/// during that time.
+/// After a commit has failed on a full disk, writes are rejected for this long without being tried. Other commands,
+/// such as compactions, still run.
 const DISK_FULL_BACKOFF: Duration = Duration::from_millis(300);
 
-/// The stage of its lifecycle that a keyspace's sequencer has reached on this node.
+/// The stage of its lifecycle that a keyspace's sequencer (the task that orders its writes) has reached on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
-    /// No sequencer runs on this node.
+    /// No sequencer (the task that orders a keyspace's writes) runs on this node.
     #[default]
     NotRunning,
-    /// The sequencer is deposing its predecessor, writing its id to the head, and loading the leases.
+    /// The write sequencer is deposing its predecessor, writing its id to the head (the keyspace's metadata row), and
+    /// loading the leases.
     TakingOver,
-    /// The sequencer is waiting for jobs.
+    /// The sequencer (the task that orders a keyspace's writes) is waiting for jobs.
     Idle,
-    /// The sequencer is evaluating and committing jobs.
+    /// The sequencer (the task that orders a keyspace's writes) is evaluating and committing jobs.
     InRound,
-    /// The sequencer has handed over its lease timers, and its task is about to exit.
+    /// The write sequencer has handed over its lease timers to another node, and is about to exit.
     Resigned,
 }
 
@@ -43,7 +44,7 @@ enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteCapacity {
     Available,
-    /// Writes wait until the applier catches up.
+    /// Writes wait until the log applier catches up.
     ApplierBehind,
     /// Writes are rejected, except for some deletions. Leases do not expire, because deleting their keys would add to
     /// the log.
@@ -54,34 +55,35 @@ pub(super) enum WriteCapacity {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Renewal {
     NoSequencer,
-    /// The keep-alive must wait, because the leases are not loaded yet or the sequencer's pending commit may grant or
-    /// revoke this lease.
+    /// The keep-alive must wait, because the leases are not loaded yet or the write sequencer's pending commit may
+    /// grant or revoke this lease.
     MustWait,
     /// The checkpoint in the given lease row must be cleared first.
     HasCheckpoint(LeaseRow),
-    /// The keep-alive may be acknowledged if the head still has the id `sequencer`. `ttl` is zero if the lease does not
-    /// exist.
+    /// The keep-alive may be acknowledged if the head (the keyspace's metadata row) still has the id `sequencer`. `ttl`
+    /// is zero if the lease does not exist.
     Renewed {
         sequencer: u64,
         ttl: i64,
     },
 }
 
-/// The state of a keyspace's sequencer on this node.
+/// The state of a keyspace's write sequencer on this node.
 #[derive(Default)]
 pub(super) struct SequencerState {
     phase: Phase,
-    /// The id of the sequencer that owns the timers in `leases`. The timers outlive that sequencer, so that its
+    /// The id of the write sequencer that owns the timers in `leases`. The timers outlive that sequencer, so that its
     /// successor can take them over.
     sequencer_id: u64,
     pub leases: Leases,
-    /// The time at which the sequencer last completed a storage access or checked for jobs.
+    /// The time at which the sequencer (the task that orders a keyspace's writes) last completed a storage access or
+    /// checked for jobs.
     last_progress: Instant,
     /// The moving average of the commit latency.
     commit_time: Duration,
     /// The time until which the disks are assumed to be full.
     disk_full_until: Instant,
-    /// Whether the applier's last pass failed because the disk is full.
+    /// Whether the log applier's last pass failed because the disk is full.
     applier_lacks_space: bool,
     /// The number of log bytes that deletions have written to the disk reserve since the last compaction.
     disk_reserve_used: usize,
@@ -89,7 +91,8 @@ pub(super) struct SequencerState {
 
 impl SequencerState {
     fn transition(&mut self, from: Phase, to: Phase) {
-        // Stay resigned: a successor's request to resign can arrive at any point of the sequencer's task.
+        // Never leave the phase `Resigned`. Another node can force a resignation at any time, and the resigned task may
+        // still attempt a transition before it exits.
         if self.phase != Phase::Resigned {
             assert_eq!(self.phase, from, "a sequencer enters the phase {to:?}");
             self.phase = to;
@@ -108,12 +111,14 @@ impl SequencerState {
         self.phase == Phase::Resigned
     }
 
-    /// Returns whether the sequencer with the id `sequencer_id` is running on this node and has loaded its leases.
+    /// Returns whether the write sequencer with the id `sequencer_id` is running on this node and has loaded its
+    /// leases.
     pub fn is_active(&self, sequencer_id: u64) -> bool {
         matches!(self.phase, Phase::Idle | Phase::InRound) && self.sequencer_id == sequencer_id
     }
 
-    /// Begins a takeover if no sequencer is running. Returns whether the caller must spawn the sequencer's task.
+    /// Begins a takeover if no sequencer (the task that orders a keyspace's writes) is running. Returns whether the
+    /// caller must spawn the sequencer's task.
     pub fn try_start(&mut self) -> bool {
         let may_start = !self.has_sequencer();
         if may_start {
@@ -122,8 +127,8 @@ impl SequencerState {
         may_start
     }
 
-    /// Completes the takeover. The id `sequencer_id` must already be committed to the head, and `leases` must have been
-    /// read after that commit.
+    /// Completes the takeover. The id `sequencer_id` must already be committed to the head (the keyspace's metadata
+    /// row), and `leases` must have been read after that commit.
     pub fn activate(&mut self, sequencer_id: u64, leases: Leases, now: Instant) {
         self.transition(Phase::TakingOver, Phase::Idle);
         self.last_progress = now;
@@ -152,14 +157,14 @@ impl SequencerState {
         self.last_progress = now;
     }
 
-    /// Returns whether the sequencer has made no progress for longer than `timeout` plus a multiple of its average
-    /// commit latency.
+    /// Returns whether the sequencer (the task that orders a keyspace's writes) has made no progress for longer than
+    /// `timeout` plus a multiple of its average commit latency.
     pub fn is_stalled(&self, timeout: Duration, now: Instant) -> bool {
         now.since(self.last_progress) > timeout + self.commit_time * STALL_COMMIT_FACTOR
     }
 
-    /// Records that the sequencer has exited, so that the next job starts a new one. The lease timers are kept, unless
-    /// the sequencer was replaced or has resigned.
+    /// Records that the sequencer (the task that orders a keyspace's writes) has exited, so that the next job starts a
+    /// new one. The lease timers are kept, unless the sequencer was replaced or has resigned.
     pub fn on_exit(&mut self, is_replaced: bool) {
         assert!(self.has_sequencer(), "only a sequencer that runs can end");
         let SequencerState { sequencer_id, leases, phase, .. } = mem::take(self);
@@ -169,8 +174,8 @@ impl SequencerState {
         }
     }
 
-    /// Makes the sequencer with the id `sequencer_id` stop acknowledging keep-alives, and returns the remaining time of
-    /// each lease. The map is empty if this node does not have that sequencer's timers.
+    /// Makes the write sequencer with the id `sequencer_id` stop acknowledging keep-alives, and returns the remaining
+    /// time of each lease. The map is empty if this node does not have that sequencer's timers.
     pub fn resign(&mut self, sequencer_id: u64, now: Instant) -> BTreeMap<i64, Duration> {
         if self.sequencer_id != sequencer_id {
             return BTreeMap::new();
@@ -181,8 +186,8 @@ impl SequencerState {
         self.leases.hand_over(now)
     }
 
-    /// Returns the next value of [`crate::format::rows::Head::lease_time`], if the sequencer with the id `sequencer_id`
-    /// is active and uses lease checkpoints.
+    /// Returns the next value of [`crate::format::rows::Head::lease_time`], if the write sequencer with the id
+    /// `sequencer_id` is active and uses lease checkpoints.
     pub fn lease_time(&self, sequencer_id: u64, now: Instant) -> Option<u64> {
         self.leases.clock_millis(now).filter(|_| self.is_active(sequencer_id))
     }
@@ -200,7 +205,8 @@ impl SequencerState {
         }
     }
 
-    /// Returns whether the keyspace currently accepts writes. `is_behind` is whether the applier lags too far behind.
+    /// Returns whether the keyspace currently accepts writes. `is_behind` is whether the log applier lags too far
+    /// behind.
     pub fn write_capacity(&self, is_behind: bool, now: Instant) -> WriteCapacity {
         if now < self.disk_full_until || self.applier_lacks_space {
             WriteCapacity::DiskFull
@@ -244,7 +250,7 @@ mod tests {
         Instant::default() + Duration::from_millis(millis)
     }
 
-    /// Returns the state of an active sequencer with id 5, which has the lease 7 with a TTL of ten seconds.
+    /// Returns the state of an active write sequencer with id 5, which has the lease 7 with a TTL of ten seconds.
     fn active_sequencer() -> SequencerState {
         let mut state = SequencerState::default();
         assert!(state.try_start() && !state.try_start());

@@ -1,4 +1,5 @@
-//! Collects writes into batches, each of which is forwarded to the sequencer in one call.
+//! Collects writes into batches, each of which is forwarded to the sequencer (the task that orders a keyspace's writes)
+//! in one call.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -10,7 +11,7 @@ use crate::format::{Error, call::Reply};
 /// The maximum number of writes in one forwarded batch.
 const WRITES_MAX: usize = 64;
 
-/// A batch of encoded writes for one call to the sequencer's node, with the channels for their results.
+/// A batch of encoded writes for one call to the write sequencer's node, with the channels for their results.
 pub(super) struct ForwardBatch {
     pub node: u64,
     pub timeout: Duration,

@@ -12,23 +12,25 @@ use crate::{
     mvcc::{KeyspaceCache, LogBatch},
 };
 
-/// The state through which a sequencer, its applier and its trimmer coordinate.
+/// The state through which a sequencer (the task that orders a keyspace's writes), the task that applies its log, and
+/// the task that trims the log coordinate.
 pub(crate) struct ApplyProgress {
     state: Mutex<ProgressState>,
     /// Notified after each commit.
     committed: Notify,
-    /// Notified when the backlog is large enough that the applier should start immediately.
+    /// Notified when the backlog is large enough that the log applier should start immediately.
     backlog_ready: Notify,
     /// Notified when the trimmer has rows to remove.
     has_rows_to_trim: Notify,
-    /// The size of the unapplied log, in bytes, at which writes must wait. The cached tail has room for twice as much.
+    /// The size of the unapplied log, in bytes, at which client writes must wait. It is half of the cache of recent log
+    /// rows, so that the backlog normally stays cached.
     backlog_bytes_max: usize,
     part_bytes: usize,
 }
 
 /// The mutable part of an [`ApplyProgress`].
 struct ProgressState {
-    /// The last committed head.
+    /// The last committed head (the keyspace's metadata row).
     head: Head,
     applied: i64,
     /// The last revision and the size in bytes of each commit that is not applied yet.
@@ -48,12 +50,14 @@ impl ProgressState {
     }
 
     fn next_trim(&self) -> Option<i64> {
-        // Use the applied revision of the committed head, because a successor and other nodes read the log from there.
+        // Trim only up to the applied revision that has been committed, not the newer one in memory. Other nodes, and a
+        // successor after a failover, replay the log from the committed one.
         Some(self.head.compacted.min(self.head.applied)).filter(|bound| *bound > self.trimmed)
     }
 }
 
-/// Identifies failed commit attempts: those based on a head with this `revision` and a commit count below `commits`.
+/// Identifies failed commit attempts: those based on a head (the keyspace's metadata row) with this `revision` and a
+/// commit count below `commits`.
 #[derive(Clone, Copy)]
 pub(super) struct AbandonedAttempts {
     pub revision: i64,
@@ -61,8 +65,8 @@ pub(super) struct AbandonedAttempts {
 }
 
 impl ApplyProgress {
-    /// Returns the initial progress of a new sequencer. Reads the log after the applied revision of `head` to measure
-    /// the backlog.
+    /// Returns the initial progress of a new sequencer (the task that orders a keyspace's writes). Reads the log after
+    /// the applied revision of `head` to measure the backlog.
     pub async fn from_head(cache: &KeyspaceCache, head: &Head) -> ApplyProgress {
         let state = ProgressState {
             head: head.clone(),
@@ -97,9 +101,9 @@ impl ApplyProgress {
         progress
     }
 
-    /// Returns how many bytes `batch` adds to the applier's backlog. The separate part rows of a large commit take no
-    /// room in the cached log tail, so their share is capped: one revision of any size does not block writes, but two
-    /// such revisions do.
+    /// Returns how many bytes `batch` adds to the backlog of unapplied log rows. The separate part rows of a large
+    /// commit take no room in the log cache, so they count for at most half of the backlog limit. One commit of any
+    /// size therefore does not block writes, but two large ones do.
     fn backlog_bytes_of(&self, batch: &LogBatch) -> usize {
         batch.bytes + (batch.row.parts.len() * self.part_bytes).min(self.backlog_bytes_max / 2)
     }
@@ -112,12 +116,12 @@ impl ApplyProgress {
         self.lock().applied
     }
 
-    /// Returns the number of log bytes that the applier processes in one pass.
+    /// Returns the number of log bytes that the log applier processes in one pass.
     pub fn pass_bytes(&self) -> usize {
         self.backlog_bytes_max / 2
     }
 
-    /// Returns the last revision of the applier's next pass, which includes at least one commit.
+    /// Returns the last revision of the log applier's next pass, which includes at least one commit.
     pub fn end_of_pass(&self) -> i64 {
         let state = self.lock();
         let mut bytes = 0;
@@ -128,12 +132,12 @@ impl ApplyProgress {
         last.map_or(state.head.revision, |(revision, _)| *revision)
     }
 
-    /// Returns whether the applier lags so far behind that writes must wait.
+    /// Returns whether the log applier lags so far behind that writes must wait.
     pub fn is_behind(&self) -> bool {
         self.lock().backlog_bytes >= self.backlog_bytes_max
     }
 
-    /// Records a commit, and wakes the applier and the trimmer as needed.
+    /// Records a commit, and wakes the tasks that apply and trim the log as needed.
     pub fn committed(&self, head: &Head, batch: Option<&LogBatch>) {
         let mut state = self.lock();
         state.head = head.clone();
@@ -186,7 +190,7 @@ impl ApplyProgress {
         self.has_rows_to_trim.notified().await;
     }
 
-    /// Returns the last committed head.
+    /// Returns the last committed head (the keyspace's metadata row).
     pub fn head(&self) -> Head {
         self.lock().head.clone()
     }
@@ -196,12 +200,12 @@ impl ApplyProgress {
         self.committed.notified().await;
     }
 
-    /// Resolves when the backlog is so large that the applier should not wait for more commits.
+    /// Resolves when the backlog is so large that the log applier should not wait for more commits.
     pub async fn backlog_ready(&self) {
         self.backlog_ready.notified().await;
     }
 
-    /// Records that all events up to the revision `applied` have been written to the current rows.
+    /// Records that all events up to the revision `applied` have been written to the per-key rows.
     pub fn advance(&self, applied: i64) {
         let mut state = self.lock();
         assert!((state.applied..=state.head.revision).contains(&applied), "the mark rises, up to the last revision");

@@ -28,7 +28,7 @@ use crate::{
 /// a few round trips however many leases expire.
 const EXPIRIES_MAX: usize = 100;
 
-/// The changes that the sequencer has evaluated for its next commit.
+/// The changes that the sequencer (the task that orders a keyspace's writes) has evaluated for its next commit.
 pub(super) struct Proposal<'a> {
     writer: &'a Writer,
     pub draft: Draft<'a>,
@@ -68,8 +68,8 @@ impl<'a> Proposal<'a> {
                 break;
             }
             let outcome = self.execute(&job.command).await;
-            // After a wait for a shard, the other jobs may have timed out. Leave them to the next batch, which checks
-            // their deadlines.
+            // A transient error usually follows a long wait for a shard, during which the remaining jobs may have timed
+            // out. Leave them to the next batch, which checks their deadlines.
             let has_waited = outcome.as_ref().is_err_and(|error| error.is_transient());
             results.push(outcome);
             if has_waited || self.draft.is_revision_open() {

@@ -1,6 +1,6 @@
-//! Routes commands to the sequencer. A sequencer starts on the node that leads the shard of the head, so that a commit
-//! needs no extra network hop. When leadership moves, commands go to the new leader, which then [takes
-//! over](super::handover).
+//! Routes commands to the write sequencer. A sequencer starts on the node that leads the shard of the head (the
+//! keyspace's metadata row), so that a commit needs no extra network hop. When leadership moves, commands go to the new
+//! leader, which then [takes over](super::handover).
 //!
 //! Routing affects only performance and liveness. A sequencer on any other node would be equally safe.
 
@@ -28,19 +28,21 @@ const ATTEMPTS_MIN: u32 = 3;
 /// No retry starts once the remaining time is less than the request timeout divided by this number.
 const RETRY_CUTOFF_DIVISOR: u32 = 10;
 
-/// Tracks one caller's failed attempts to reach the sequencer, in order to choose the next node to try.
+/// Tracks one caller's failed attempts to reach the sequencer (the task that orders a keyspace's writes), in order to
+/// choose the next node to try.
 #[derive(Default)]
 pub(super) struct SequencerLocator {
     failures: usize,
-    /// The id of the sequencer for which the last attempt failed, if any.
+    /// The id of the write sequencer for which the last attempt failed, if any.
     failed_sequencer: Option<u64>,
-    /// Whether the leader of the head's shard declined to take over, so that the next attempt goes to the known
-    /// sequencer.
+    /// Whether the leader of the shard with the keyspace's head (metadata) row declined to take over, so that the next
+    /// attempt goes to the known write sequencer.
     skips_leader: bool,
 }
 
 impl SequencerLocator {
-    /// Returns the node of the last known sequencer, unless an attempt to reach that sequencer has failed.
+    /// Returns the node of the last known sequencer (the task that orders a keyspace's writes), unless an attempt to
+    /// reach that sequencer has failed.
     fn known_node(&self, cache: &KeyspaceCache) -> Option<u64> {
         cache
             .cached_head()
@@ -48,8 +50,8 @@ impl SequencerLocator {
             .map(|head| head.node)
     }
 
-    /// Returns the node to try next. Prefers the leader of the head's shard, because a sequencer on a former leader may
-    /// be frozen and would leave a write hanging.
+    /// Returns the node to try next. Prefers the leader of the shard with the keyspace's head (metadata) row, because a
+    /// write sequencer on a former leader may be frozen and would leave a write hanging.
     pub fn target(&self, writer: &Writer) -> Option<u64> {
         let host = writer.host();
         let leader = |failures| host.leader_of(&writer.cache.rows.head(), failures);
@@ -84,8 +86,8 @@ impl SequencerLocator {
             }
         };
         *self = match &outcome {
-            // The known sequencer is alive but busy, or its would-be successor cannot replace it. Try the sequencer
-            // next.
+            // Either the current sequencer (the task that orders the keyspace's writes) is alive but busy, or the shard
+            // leader that was asked could not take over from it. Send the next attempt to the current sequencer's node.
             Err(error) if error.is(Cause::Busy) || error.is_transient() && is_successor => {
                 SequencerLocator { skips_leader: true, ..SequencerLocator::default() }
             }
@@ -99,8 +101,8 @@ impl SequencerLocator {
     }
 }
 
-/// Sends `command` to the sequencer and returns its reply. Retries only if the command certainly had no effect, or is
-/// idempotent.
+/// Sends `command` to the sequencer (the task that orders a keyspace's writes) and returns its reply. Retries only if
+/// the command certainly had no effect, or is idempotent.
 pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply, Error> {
     let cache = &writer.cache;
     let host = cache.host();
@@ -121,7 +123,8 @@ pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply
         };
         host.sleep(pause.min(deadline.since(host.now()))).await;
         pause = BACKOFF_MAX.min(pause * 2);
-        // Refresh the head before retrying: a successor may already be running, and must not be replaced in turn.
+        // Find out which node runs the keyspace's write sequencer before retrying. Another node may have just taken
+        // over, and a retry that went elsewhere could cause a second takeover.
         host.with_timeout(deadline.since(host.now()), cache.sync_head()).await;
         // Do not retry with almost no time left, because a write would then time out with an unknown outcome.
         if deadline.since(host.now()) <= timeout / RETRY_CUTOFF_DIVISOR {
@@ -130,7 +133,8 @@ pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply
     }
 }
 
-/// Executes `command` on this node. Fails with [`Cause::NoLeader`] unless the sequencer runs here or may start here.
+/// Executes `command` on this node. Fails with [`Cause::NoLeader`] unless the sequencer (the task that orders a
+/// keyspace's writes) runs here or may start here.
 pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Duration) -> Result<Reply, Error> {
     let cache = &writer.cache;
     let host = cache.host();
@@ -141,7 +145,8 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
         } else {
             None
         };
-        // If the sequencer has exited in the meantime, its lease timers are still there to be handed over.
+        // If the sequencer (the task that orders a keyspace's writes) has exited in the meantime, its lease timers are
+        // still there to be handed over.
         return reply.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, sequencer_id));
     }
     if !writer.has_sequencer() && host.leader_of(&cache.rows.head(), 0) != Some(host.identity().1) {

@@ -1,5 +1,6 @@
 //! The sequencer assigns revisions to the writes of a keyspace. In each *round* it evaluates a batch of commands
-//! against the head that it wrote last, and [commits](super::commit) the log row together with the next head.
+//! against the head (metadata row) that it wrote last, and [commits](super::commit) the log row together with the next
+//! head.
 //!
 //! Invariants:
 //! - no result is returned until a commit or a read has shown that the head is unchanged. This also applies to range
@@ -36,22 +37,23 @@ use crate::{
     host::SpacePolicy,
 };
 
-/// The interval at which an idle sequencer checks or updates the head.
+/// The interval at which an idle write sequencer checks or updates the head (the keyspace's metadata row).
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// The initial tick interval in a keyspace with leases. It doubles up to [`TICK_INTERVAL`], so that even a short-lived
-/// sequencer advances the stored lease clock.
+/// The initial tick interval in a keyspace with leases. It doubles up to [`TICK_INTERVAL`], so that the stored lease
+/// clock advances even under frequent failovers.
 const FIRST_TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of lease checkpoints in one commit. A transaction is limited to 1,024 keys.
 const CHECKPOINTS_MAX: usize = 1000;
 
-/// Queues `job`, if any, for the sequencer on this node, and starts a sequencer if none is running.
+/// Queues `job`, if any, for the write sequencer on this node, and starts a sequencer if none is running.
 pub(super) fn submit(writer: &Arc<Writer>, job: Option<Job>) {
     if writer.push(job) {
         writer.host().spawn("etcd sequencer", Box::pin(run(writer.clone())));
     }
 }
 
-/// Submits `command` to the local sequencer and waits for the result. Returns `None` if there is none within `timeout`.
+/// Submits `command` to the local sequencer (the task that orders a keyspace's writes) and waits for the result.
+/// Returns `None` if there is none within `timeout`.
 pub(super) async fn submit_and_wait(
     writer: &Arc<Writer>,
     command: Command,
@@ -73,7 +75,8 @@ async fn run(writer: Arc<Writer>) {
             let sequencer_id = sequencer.committer.head().sequencer;
             tokio::select! {
                 biased;
-                // Poll this branch first, so that the sequencer does no further work once it has resigned.
+                // Poll this branch first, so that the task does no further work once it has handed the keyspace over to
+                // another node.
                 () = writer.resigned() => Cause::Deposed.into(),
                 error = sequencer.serve(&mut jobs) => error,
                 never = lessor::watch_for_outages(&writer, sequencer_id) => match never {},
@@ -105,14 +108,14 @@ impl<'a> Sequencer<'a> {
         let remaining = handover::request_resignation(writer, &before, began).await?;
         buggify!(Etcd, "etcd-takeover-late");
         let committer = Committer::take_over(writer, before.sequencer).await?;
-        // Start the lease timers only after writing the new sequencer id. Until then, the predecessor could still
-        // acknowledge keep-alives.
+        // Start the lease timers only after the commit that takes over the keyspace. Until then, the predecessor could
+        // still acknowledge keep-alives.
         let leases = lessor::load_leases(cache, committer.head(), remaining).await?;
         writer.activate(committer.head().sequencer, leases);
         Ok(Sequencer { writer, committer, were_jobs_crowded_out: false })
     }
 
-    /// Runs rounds until the sequencer must exit, and returns the reason.
+    /// Evaluates and commits batches of commands until this task must exit, and returns the reason.
     async fn serve(&mut self, jobs: &mut Jobs) -> Error {
         let host = self.writer.host();
         let began = host.now();
@@ -148,8 +151,8 @@ impl<'a> Sequencer<'a> {
             let compacted = self.committer.head().compacted;
             let outcome = if !jobs.batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
                 self.writer.state().begin_round();
-                // Call `end_round` only on success, because it unblocks keep-alives. A failed commit may still take
-                // effect, so they must wait until this sequencer has exited.
+                // Call `end_round` only on success, because it unblocks the keep-alives that wait for this commit. A
+                // failed commit may still take effect, so they must wait until this task has exited.
                 self.run_round(jobs, capacity, now).await.map(|()| self.writer.end_round())
             } else if now >= next_tick {
                 next_tick = now + now.since(began).min(TICK_INTERVAL);
@@ -232,8 +235,8 @@ impl<'a> Sequencer<'a> {
     async fn store_checkpoints(&mut self, now: Instant) -> Result<(), Error> {
         let cache = &self.writer.cache;
         self.writer.state().begin_round();
-        // If the route of a shard is unknown, store a rollback count that no later sequencer will accept, which voids
-        // the checkpoint.
+        // If a shard's number of rollbacks is unknown, store an impossible number. The checkpoint is then ignored after
+        // a failover, and the lease gets its full TTL.
         let rollbacks = |id| lessor::rollback_count(cache, id).unwrap_or(u64::MAX);
         let rows = self.writer.state().leases.take_checkpoints(now, CHECKPOINTS_MAX, rollbacks);
         let writes = rows.iter().map(|row| (cache.rows.lease(row.id), Edit::Put(row.encode_to_vec().into())));

@@ -1,5 +1,5 @@
 //! Removes compacted log rows, and the [part rows](crate::format::rows::LogRow::parts) that failed commit attempts have
-//! left behind. The trimmer runs concurrently with the applier, so writes never wait for it.
+//! left behind. The trimmer runs concurrently with the log applier, so writes never wait for it.
 //!
 //! Invariants:
 //! - a log row is removed only if it lies below both the applied and the compacted revision. The events of the
@@ -29,11 +29,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long log rows are kept after their compaction, so that watchers that are keeping up still receive their events.
 const TRIM_DELAY: Duration = Duration::from_secs(3);
 
-/// The sequencer's background task that removes the rows of compacted history.
+/// The write sequencer's background task that removes the rows of compacted history.
 pub(super) struct Trimmer<'a> {
     cache: &'a KeyspaceCache,
     progress: &'a ApplyProgress,
-    /// The id of the sequencer that this trimmer belongs to.
+    /// The id of the write sequencer that this trimmer belongs to.
     sequencer_id: u64,
     /// The revision before which all [part rows](crate::format::rows::LogRow::parts) of large commits have been
     /// removed.
@@ -54,7 +54,7 @@ impl<'a> Trimmer<'a> {
         }
     }
 
-    /// Trims the log until the sequencer exits and drops this future.
+    /// Trims the log until the sequencer (the task that orders a keyspace's writes) exits and drops this future.
     pub async fn run(mut self) -> Infallible {
         let rows = &self.cache.rows;
         loop {
@@ -80,8 +80,9 @@ impl<'a> Trimmer<'a> {
         self.progress.record_trimmed(bound);
     }
 
-    /// Returns the lowest revision whose [part rows](crate::format::rows::LogRow::parts) must be kept when trimming the
-    /// log to `bound`. It is below `bound`, because parts are keyed by the revision that precedes their log row.
+    /// Returns the lowest revision whose [part rows](crate::format::rows::LogRow::parts) (the overflow rows of large
+    /// commits) must be kept when trimming the log to `bound`. It is below `bound`, because part rows are keyed by the
+    /// revision that precedes their commit.
     async fn parts_trim_bound(&self, bound: i64, head: &Head) -> i64 {
         loop {
             match self.cache.read_log(bound - 1, head).await {

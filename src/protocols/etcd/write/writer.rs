@@ -1,5 +1,5 @@
-//! A node's handle to the write path of a keyspace. It guards the sequencer's [`SequencerState`] with a mutex, and
-//! wakes the tasks that wait for that state to change.
+//! A node's handle to the write path of a keyspace. It guards the write sequencer's [`SequencerState`] with a mutex,
+//! and wakes the tasks that wait for that state to change.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,16 +15,18 @@ use crate::{
     mvcc::{KeyspaceCache, ProgressObserver},
 };
 
-/// A node's handle to the write path of one keyspace, whether or not the sequencer runs on this node.
+/// A node's handle to the write path of one keyspace, whether or not the sequencer (the task that orders its writes)
+/// runs on this node.
 pub(crate) struct Writer {
     pub cache: Arc<KeyspaceCache>,
     state: Mutex<SequencerState>,
-    /// The jobs that the sequencer has not picked up yet, bounded by the limit on in-flight requests. Pushes hold the
-    /// lock on `state`, so that no job is stranded when a sequencer exits.
+    /// The jobs that the sequencer (the task that orders a keyspace's writes) has not picked up yet, bounded by the
+    /// limit on in-flight requests. Pushes hold the lock on `state`, so that no job is stranded when a sequencer exits.
     inbox: Mutex<VecDeque<Job>>,
-    /// Notified when a job arrives, and when the applier has made progress.
+    /// Notified when a job arrives, and when the log applier has made progress.
     work_available: Notify,
-    /// Notified when a sequencer takes over, resigns or exits, and after a commit that has changed leases.
+    /// Notified when a sequencer (the task that orders a keyspace's writes) takes over, resigns or exits, and after a
+    /// commit that has changed leases.
     changed: Notify,
     pub(super) outbox: Outbox,
 }
@@ -57,7 +59,8 @@ impl Writer {
         self.inbox.lock().expect("no holder panics")
     }
 
-    /// Queues `job`, if any. Returns whether the caller must start a sequencer.
+    /// Queues `job`, if any. Returns whether the caller must start a sequencer (the task that orders a keyspace's
+    /// writes).
     pub(super) fn push(&self, job: Option<Job>) -> bool {
         let mut state = self.state();
         if let Some(job) = job {
@@ -92,8 +95,8 @@ impl Writer {
         }
     }
 
-    /// Makes the sequencer with the id `sequencer_id` resign, wakes the waiting tasks, and returns the remaining lease times.
-    /// See [`SequencerState::resign`].
+    /// Makes the write sequencer with the id `sequencer_id` resign, wakes the waiting tasks, and returns the remaining
+    /// lease times. See [`SequencerState::resign`].
     pub(super) fn resign(&self, sequencer_id: u64) -> BTreeMap<i64, Duration> {
         let now = self.host().now();
         let remaining = self.state().resign(sequencer_id, now);
@@ -101,7 +104,7 @@ impl Writer {
         remaining
     }
 
-    /// Resolves when the sequencer has resigned.
+    /// Resolves when the sequencer (the task that orders a keyspace's writes) has resigned.
     pub(super) async fn resigned(&self) {
         loop {
             let changed = self.changed();
@@ -112,7 +115,8 @@ impl Writer {
         }
     }
 
-    /// Records that the sequencer has exited, and moves the jobs that it has not picked up to `jobs`.
+    /// Records that the sequencer (the task that orders a keyspace's writes) has exited, and moves the jobs that it has
+    /// not picked up to `jobs`.
     pub(super) fn on_exit(&self, jobs: &mut VecDeque<Job>, is_replaced: bool) {
         let mut state = self.state();
         state.on_exit(is_replaced);

@@ -31,7 +31,7 @@ use crate::{
     host::{SpacePolicy, Storage},
 };
 
-/// The interval at which a waiting node polls the restore row.
+/// The interval at which a waiting node checks whether the repair after a restore from snapshots is complete.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for asking another node to start the repair.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,7 +55,8 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
         match host.leader_of(&rows::restore_row_key(), 0) {
             Some(node) if node != host.identity().1 => {
                 let call = Call { command: Some(Command::Repair(Empty {})), ..Call::default() };
-                // Ignore the result: the next read of the restore row shows whether the repair is done.
+                // Ignore the result: the next iteration reads the repair's status row, which shows whether the repair
+                // is done.
                 let _ = host.call(node, call.encode_to_vec().into(), host.scale_timeout(CALL_TIMEOUT)).await;
             }
             _ => start_repair(shared),
@@ -65,9 +66,9 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
     Ok(())
 }
 
-/// Starts repairing the keyspaces, if this node leads the shard of the [restore row](rows::restore_row_key). Each
-/// repair overwrites that row, which aborts any earlier one, so nodes would keep aborting each other if all could start
-/// one.
+/// Starts repairing the keyspaces, if this node leads the shard of the [row with the repair's
+/// status](rows::restore_row_key). Only that leader may start a repair, because starting one overwrites the row and so
+/// aborts any repair in progress. Several nodes would keep aborting each other.
 pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
     let host = &shared.host;
     let leads = host.leader_of(&rows::restore_row_key(), 0) == Some(host.identity().1);
@@ -94,8 +95,8 @@ async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restore_number();
     let mut fence = RepairFence { storage: &*shared.storage, row: shared.storage.get(rows::restore_row_key()).await? };
-    // Stop if this restore is already repaired. A higher number means that this node has not learned of the latest
-    // restore yet.
+    // Stop if the keyspaces are already repaired for this restore. If the row has a higher restore number, stop too:
+    // this node has not learned of the latest restore yet.
     if fence.row.as_ref().is_some_and(|row| *row >= number_value(restore)) {
         return Ok(());
     }
@@ -110,7 +111,8 @@ async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     fence.replace(number_value(restore)).await
 }
 
-/// Fences the writes of a repair, by making each one conditional on the restore row being unchanged.
+/// Makes each write of a repair conditional on the [row with the repair's status](rows::restore_row_key) being
+/// unchanged, so that the writes of a superseded repair fail.
 struct RepairFence<'a> {
     storage: &'a dyn Storage,
     row: Option<Bytes>,

@@ -1,5 +1,5 @@
 //! Makes a keyspace consistent after its shards were restored to different points in time. Each key gets the newest
-//! contents found in either its current row or the log.
+//! contents found in either its per-key row or the log.
 //!
 //! Only the final write changes the head or the log, so a failed repair can safely start over.
 
@@ -37,7 +37,7 @@ pub(super) struct Repair<'a> {
     rows: RowKeys,
     /// The highest revision seen in any row so far.
     revision: i64,
-    /// The latest event of each key that has not been compared with its current row yet, by row key.
+    /// The latest event of each key that has not been compared with its per-key row yet, by row key.
     events: BTreeMap<Bytes, Event>,
     event_bytes: usize,
 }
@@ -56,21 +56,23 @@ impl<'a> Repair<'a> {
     }
 
     /// Repairs the keyspace and sets its generation to `restore`, which tells a later attempt that it is done. Only a
-    /// malformed head is a permanent error. Other malformed rows are skipped, because otherwise the revision would
-    /// never be raised.
+    /// malformed head (metadata row) is a permanent error. Other malformed rows are skipped, because otherwise the
+    /// revision would never be raised.
     pub async fn run(mut self, restore: u64) -> Result<(), Error> {
         let head = Head::decode_row(self.shared.storage.get(self.rows.head()).await?.as_ref())?;
-        // Skip a keyspace that is already repaired. Skip a closed one too, because the admin tool that reopens it will
-        // replace all of its rows.
+        // Skip a keyspace that is already repaired. Also skip one that an admin tool has closed for a restore, an
+        // import or a deletion, because that tool will replace all of its rows.
         if head.is_closed || head.generation == restore {
             return Ok(());
         }
-        // Do not rely on the applied revision: the shard of a current row may be older than the shard of the head.
+        // Replay all of the log that is left, not only the part after the applied revision. The snapshot of the shard
+        // with a key's row may be older than the snapshot that recorded the applied revision.
         let trimmed = self.last_trimmed_revision(&head).await?;
         self.replay_after(trimmed).await?;
         self.attach_keys().await?;
         let head = Head { revision: head.revision.max(self.revision), ..head };
-        // An unused keyspace must stay unused, or it would hide the default keyspace that its user has inherited.
+        // Do not raise the revision of a keyspace that was never written. It would then count as used, and its user
+        // would lose access to the default keyspace if `ctl etcd give` has assigned that.
         if head.is_unused() {
             return Ok(());
         }
@@ -89,9 +91,10 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Returns the revision at the end of the last gap that trimming left in the log. An older shard may still have
-    /// events from before that gap, and replaying them would resurrect keys that were deleted within it. Any other gap
-    /// contains only writes made after the oldest snapshot, so the events before it are still needed.
+    /// Returns the revision after which the log must be replayed: the end of the last gap that the removal of compacted
+    /// rows has left in it. A shard with an older snapshot may still have events from before that gap, and replaying
+    /// them would resurrect keys that were deleted within the gap. Other gaps do not count. They contain only writes
+    /// made after the oldest snapshot, so the events before them are still needed.
     async fn last_trimmed_revision(&self, head: &Head) -> Result<i64, Error> {
         let storage = &self.shared.storage;
         let mut rest = Some(self.log_after(0));
@@ -100,8 +103,9 @@ impl<'a> Repair<'a> {
         while let Some(page) = self.next_page(&mut rest).await? {
             for row in page.into_iter().filter_map(|(_, row)| LogRow::decode(row).ok()) {
                 if row.after > end {
-                    // If the missing row belongs in the same shard as this one, that shard must have had it and trimmed
-                    // it, even if the head is too old to show the compaction.
+                    // Decide whether the log row that is missing before this one was removed by a compaction. It was if
+                    // its revision is compacted. It also was if it belongs in the same shard as this row, because that
+                    // shard must once have had it.
                     let neighbours = [row.after, row.last].map(|revision| (self.rows.log(revision), Edit::Remove));
                     if row.after <= head.compacted || storage.group_by_shard(&neighbours).len() == 1 {
                         trimmed = row.after;
@@ -157,7 +161,7 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Applies the buffered events to the current rows, except where a row is already newer.
+    /// Applies the buffered events to the per-key rows, except where a row is already newer.
     async fn flush(&mut self) -> Result<(), Error> {
         let events = mem::take(&mut self.events);
         self.event_bytes = 0;
@@ -177,8 +181,9 @@ impl<'a> Repair<'a> {
         self.fence.write(writes).await
     }
 
-    /// Recreates the missing attachment row and lease row for each key with a lease. Without either of them, the key
-    /// would never expire. A stale attachment is harmless, because the current row is authoritative.
+    /// For each key with a lease, recreates the lease's row and the row that attaches the key to it, if they are
+    /// missing. Without either of them, the key would never expire. A stale attachment is harmless, because the key's
+    /// own row is authoritative.
     async fn attach_keys(&mut self) -> Result<(), Error> {
         let prefix = self.rows.current(&[]);
         let mut rest = Some(KeyRange::of_prefix(&prefix));
