@@ -92,7 +92,7 @@ fn create_authority(dir: &Path) -> Result<PathBuf, String> {
     // Refuse if either file exists. The certificate alone shows that a CA is in use, since its key may be stored
     // elsewhere.
     if let Some(path) = ["ca.key", "ca.crt"].map(|name| dir.join(name)).iter().find(|path| path.exists()) {
-        return Err(format!("{} exists: with another authority all certificates would be worthless", path.display()));
+        return Err(format!("{} exists: replacing the CA would invalidate all certificates that it has signed", path.display()));
     }
     write_cert_and_key(dir, "ca", &authority::create()?)
 }
@@ -101,7 +101,7 @@ fn create_authority(dir: &Path) -> Result<PathBuf, String> {
 fn issue_certificate(dir: &Path, days: u32, subject: &Subject, secret: Option<PathBuf>) -> Result<PathBuf, String> {
     let name = &subject.name;
     if name == "ca" || name == AUTHORITY_NAME || name.starts_with('.') || name.contains(['/', '\0']) {
-        return Err(format!("{name:?} cannot name the files"));
+        return Err(format!("{name:?} cannot be used as the name of a certificate file"));
     }
     let now = OffsetDateTime::now_utc();
     let validity = now - CLOCK_MARGIN..now + Duration::days(days.into());
@@ -112,7 +112,7 @@ fn issue_certificate(dir: &Path, days: u32, subject: &Subject, secret: Option<Pa
     let issued = authority::issue(&secret, &Secret::read(&secret)?.authority_key, subject, validity)?;
     if ca.exists() {
         let verified = authority::verify(&ca, &Authorities::read(&ca)?, issued.certificate.der(), &subject.hosts);
-        verified.map_err(|_| format!("{} is of another CA than the secret; name another --dir", ca.display()))?;
+        verified.map_err(|_| format!("{} belongs to another CA than the secret; use another --dir", ca.display()))?;
     } else {
         replace_file(&ca, 0o644, &TlsFiles { ca: secret, own: None }.ca_pem()?)?;
     }

@@ -70,8 +70,8 @@ async fn panic(State(env): State<Platform>) {
 }
 
 async fn last_command(State(hook): State<FaultHook>) -> String {
-    let last = hook.last.lock().expect("no holder panics");
-    serde_json::to_string(&*last).expect("a command is JSON")
+    let last = hook.last.lock().expect("lock poisoned");
+    serde_json::to_string(&*last).expect("a command serializes to JSON")
 }
 
 async fn apply_command(State(hook): State<FaultHook>, body: Bytes) -> (StatusCode, String) {
@@ -79,7 +79,7 @@ async fn apply_command(State(hook): State<FaultHook>, body: Bytes) -> (StatusCod
         Ok(command) => command,
         Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")),
     };
-    let mut last = hook.last.lock().expect("no holder panics");
+    let mut last = hook.last.lock().expect("lock poisoned");
     match hook.links.apply(&command) {
         Ok(()) => {
             *last = command;

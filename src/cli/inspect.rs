@@ -38,7 +38,7 @@ pub struct InspectArgs {
 
 /// Runs `matrixkv inspect`, and prints the result.
 pub fn inspect(args: &InspectArgs) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("the system has threads");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("failed to create the tokio runtime");
     let _inside = runtime.enter();
     let inspection = match inspect_or_dump(&args.dir, args.rows) {
         Ok(Some(inspection)) => inspection,
@@ -87,7 +87,7 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
     let is_file = given.is_file() && given.to_string_lossy().ends_with("store.redb");
     let path = if is_file { given.to_owned() } else { given.join("store.redb") };
     let disk = new_disk();
-    let dir = path.parent().expect("it is a file");
+    let dir = path.parent().expect("a file path has a parent");
     // Check that the store file exists before taking the lock, so that no lock file is created in a directory that does
     // not belong to a node.
     if !path.is_file() {
@@ -138,7 +138,7 @@ fn print_salvage(dir: &Path, open: impl Fn() -> Result<Salvage, EngineError>) ->
     let outdated = salvage.stale_range.take();
     print_rows(dir, outdated, || match salvage.view() {
         Some(view) => Ok(view),
-        None => open().map(|new| salvage = new).map(|()| salvage.view().expect("it has opened without an error")),
+        None => open().map(|new| salvage = new).map(|()| salvage.view().expect("a freshly opened salvage has a view")),
     })
 }
 

@@ -47,7 +47,7 @@ pub async fn preflight(config: &Config) -> PreflightReport {
 impl PreflightReport {
     /// Records a failure as a warning, because it may be specific to this machine, user or moment.
     fn warn_of_local_failure(&mut self, error: String) {
-        self.warnings.push(format!("a start here and now would fail: {error}"));
+        self.warnings.push(format!("a start on this machine would currently fail: {error}"));
     }
 
     /// Checks the security settings. `--addr` is not part of the configuration, so its default is assumed.
@@ -99,7 +99,7 @@ impl PreflightReport {
                 self.warn_of_local_failure(format!("dir-data = {dir:?} is in use by a node"));
             }
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => match run_as::requested_ids() {
-                Ok(Some(_)) => self.warnings.push(format!("{}, unless a start as root hands it over", describe(error))),
+                Ok(Some(_)) => self.warnings.push(format!("{}, unless the node is started as root and changes its owner", describe(error))),
                 _ => self.warn_of_local_failure(describe(error)),
             },
             Err(error) => self.errors.push(describe(error)),

@@ -42,7 +42,9 @@ fn ctl_reference_page_is_up_to_date() {
 fn collect<'a>(parent: &'a Command, prefix: &str, found: &mut Vec<(String, &'a Command)>) {
     for command in parent.get_subcommands().filter(|command| command.get_name() != "help" && !command.is_hide_set()) {
         let name = format!("{prefix}{}", command.get_name());
-        found.extend((!command.is_subcommand_required_set()).then(|| (name.clone(), command)));
+        if !command.is_subcommand_required_set() {
+            found.push((name.clone(), command));
+        }
         collect(command, &format!("{name} "), found);
     }
 }
@@ -66,7 +68,9 @@ fn row(argument: &Arg) -> String {
     let mut meaning = sentence(argument.get_long_help().or(argument.get_help()).unwrap());
     if argument.get_action().takes_values() {
         let values: Vec<_> = argument.get_possible_values().iter().map(|one| format!("`{}`", one.get_name())).collect();
-        meaning.extend((!values.is_empty()).then(|| format!(" It is one of {}.", values.join(", "))));
+        if !values.is_empty() {
+            meaning += &format!(" It is one of {}.", values.join(", "));
+        }
         let defaults = argument.get_default_values().iter().filter(|value| !value.is_empty());
         meaning.extend(defaults.map(|value| format!(" The default is `{}`.", value.display())));
     }

@@ -224,7 +224,7 @@ async fn run(
 /// Logs and ignores SIGHUP, which administrators and logrotate send to make a daemon reload its files. By default the
 /// signal would terminate the process without a log line, and systemd would count that as a clean exit.
 fn ignore_sighup() {
-    let mut hangups = signal(SignalKind::hangup()).expect("signals can be listened to");
+    let mut hangups = signal(SignalKind::hangup()).expect("failed to install the SIGHUP handler");
     tokio::spawn(async move {
         while hangups.recv().await.is_some() {
             tracing::warn!(

@@ -128,7 +128,7 @@ async fn count_shards(env: &Platform, nodes: &[String]) -> Result<usize, String>
     match send_request(env, nodes, "GET", "/shards", &[]).await {
         // Skip decoding the shards: only their count matters, and the work would distort the clients' latencies.
         Ok(Answer { status: 200, body, .. }) => Ok(decode::<Shards<IgnoredAny>>(&body)?.all().len()),
-        Ok(Answer { status, .. }) => Err(format!("/shards is answered with {status}")),
+        Ok(Answer { status, .. }) => Err(format!("GET /shards failed with status {status}")),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -159,15 +159,15 @@ impl BenchClient {
             let is_read = self.rng.below(100) < options.read_percent;
             if let Err(failure) = self.send(&key, (!is_read).then_some(&value)).await {
                 results.is_aborted.store(true, Ordering::Relaxed);
-                results.failures.lock().expect("no holder panics").push(failure);
+                results.failures.lock().expect("lock poisoned").push(failure);
                 return;
             }
             let finished_at = self.env.now();
             let requests = if is_read { &mut reads } else { &mut writes };
             requests.push(LatencySample { finished_at, latency: finished_at.since(scheduled_at) });
         }
-        results.writes.lock().expect("no holder panics").extend(writes);
-        results.reads.lock().expect("no holder panics").extend(reads);
+        results.writes.lock().expect("lock poisoned").extend(writes);
+        results.reads.lock().expect("lock poisoned").extend(reads);
     }
 
     /// Writes `value` to `key`, or reads `key` if `value` is `None`.
@@ -192,7 +192,7 @@ fn report(
     [before, after]: [usize; 2],
     elapsed: Duration,
 ) -> CommandStatus {
-    let failures = results.failures.lock().expect("no holder panics");
+    let failures = results.failures.lock().expect("lock poisoned");
     if let Some(unknown) = failures.iter().find(|failure| matches!(failure, Failure::Unknown(_))) {
         eprintln!("matrixkv: a write has an unknown outcome, and may still take effect: {unknown}");
         return CommandStatus::Unknown;
@@ -201,8 +201,8 @@ fn report(
         eprintln!("matrixkv: {failure}");
         return CommandStatus::Failed;
     }
-    let writes = results.writes.lock().expect("no holder panics");
-    let reads = results.reads.lock().expect("no holder panics");
+    let writes = results.writes.lock().expect("lock poisoned");
+    let reads = results.reads.lock().expect("lock poisoned");
     let is_near = |write: &&LatencySample| {
         let began = Instant(write.finished_at.0.saturating_sub(write.latency.as_nanos() as u64));
         splits.iter().any(|(observed_at, _)| began <= *observed_at && write.finished_at + SPLIT_DETECTION_DELAY >= *observed_at)

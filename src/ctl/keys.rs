@@ -263,7 +263,7 @@ fn print_value(key: &str, response: &Answer, prints_version: bool) -> CommandSta
     let exact = read.value_base64.and_then(|base64| BASE64_STANDARD.decode(base64).ok());
     let value = exact.as_deref().unwrap_or(read.value.as_bytes());
     match (prints_version, response.version()) {
-        (true, None) => return report_error("the answer has no version; a proxy may have removed its ETag"),
+        (true, None) => return report_error("the response has no version; a proxy may have removed its ETag"),
         // Print the version as a string, since many JSON parsers round large integers.
         (true, Some(version)) if out::is_json() => out::print(json!({ "key": key, "version": version.to_string() })),
         (true, Some(version)) => out::print(version),

@@ -251,7 +251,7 @@ fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>, String> {
         [Some(ca), None, None, None] | [None, Some(ca), None, None] => Ok(Some(TlsFiles { ca, own: None })),
         [None, Some(ca), Some(cert), Some(key)] => Ok(Some(TlsFiles { ca, own: Some((cert, key)) })),
         [Some(_), ..] => Err("--secret excludes --ca, --cert and --key; each may also come from its variable".into()),
-        [None, ..] => Err("--cert and --key belong together, and to --ca".into()),
+        [None, ..] => Err("--cert and --key must be given together, and require --ca".into()),
     }
 }
 
@@ -556,7 +556,7 @@ pub fn get_path(key: &str) -> String {
 
 /// Creates a tokio runtime with one thread per core. More threads would only add wakeups.
 pub fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Runtime::new().expect("the system has threads")
+    tokio::runtime::Runtime::new().expect("failed to create the tokio runtime")
 }
 
 /// Returns whether this process runs in the MatrixKV container image.

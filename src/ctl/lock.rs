@@ -53,7 +53,7 @@ pub struct LockArgs {
 
 fn ttl(text: &str) -> Result<Duration, String> {
     let ttl = values::duration(text)?;
-    if ttl < Duration::from_secs(1) { Err("at least 1s is valid".into()) } else { Ok(ttl) }
+    if ttl < Duration::from_secs(1) { Err("the TTL must be at least 1s".into()) } else { Ok(ttl) }
 }
 
 pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: LockArgs) -> CommandStatus {

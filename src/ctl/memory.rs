@@ -30,7 +30,7 @@ pub fn configure_allocator(memory_max: u64) {
     if delay > 0
         && let Err(error) = thread::Builder::new().name("memory".into()).spawn(move || purge_near_limit(memory_max))
     {
-        tracing::warn!(%error, "no thread watches the RSS, so freed memory may exceed limits.memory-max");
+        tracing::warn!(%error, "failed to start the thread that monitors the RSS, so freed memory may exceed limits.memory-max");
     }
 }
 

@@ -166,7 +166,7 @@ impl AdminClient<'_> {
         let began = self.env.now();
         match self.poll_goal(&goal, began, began + self.timeout, Delivery::Accepted).await {
             GoalWaitResult::Finished(exit_status) => exit_status,
-            GoalWaitResult::ShardChanged => unreachable!("Prophet runs no operator for it"),
+            GoalWaitResult::ShardChanged => unreachable!("only a goal with a Prophet operator can be superseded"),
         }
     }
 

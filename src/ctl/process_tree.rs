@@ -42,7 +42,7 @@ pub(super) fn catch_signals() -> impl Stream<Item = Signal> + Unpin {
     }
     let all = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
     select_all(all.into_iter().filter(|one| ignored.unwrap_or(0) >> (one.as_raw() - 1) & 1 == 0).map(|one| {
-        let mut caught = signal(SignalKind::from_raw(one.as_raw())).expect("these can be caught");
+        let mut caught = signal(SignalKind::from_raw(one.as_raw())).expect("failed to install a signal handler");
         stream::poll_fn(move |context| caught.poll_recv(context)).map(move |()| one)
     }))
 }

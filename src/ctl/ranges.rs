@@ -84,7 +84,7 @@ pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> Co
         let response = client.request("POST", "/delete-range", None, &keys.delete_range_body()).await;
         require_ok(response).map(|_| count).inspect_err(|exit_status| {
             if *exit_status == CommandStatus::Unknown {
-                eprintln!("matrixkv: some of the keys may be deleted; the same command goes on with the others");
+                eprintln!("matrixkv: some of the keys may be deleted; run the same command again to delete the rest");
             }
         })
     };

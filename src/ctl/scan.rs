@@ -214,7 +214,7 @@ impl ScanPager {
         while !self.is_done() {
             let body = self.request_page(client, "count-only=true").await?;
             let counted = decode::<Scanned>(&body).map_err(|error| report_error(&error))?.count;
-            keys += counted.ok_or_else(|| report_error("the answer has no count"))?;
+            keys += counted.ok_or_else(|| report_error("the response has no count"))?;
             self.next = require_page(&body)?.next;
         }
         Ok(keys)
@@ -237,7 +237,7 @@ fn bound_parameter(name: &str, key: &[u8]) -> String {
 }
 
 fn require_page(body: &[u8]) -> Result<Page, CommandStatus> {
-    parse_page(body).ok_or_else(|| report_error("the answer is no page of a scan"))
+    parse_page(body).ok_or_else(|| report_error("the response is not a valid scan page"))
 }
 
 pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandStatus {
@@ -320,7 +320,7 @@ fn parse_ttls(body: &[u8]) -> Result<Vec<RowTtl>, String> {
     let mut ttls = Vec::new();
     for Row { ttl, stamp } in decode::<Scanned<Row>>(body)?.rows {
         let millis = ttl.map(|ttl| ttl.trim_end_matches("ms").parse()).transpose();
-        ttls.push(millis.map_err(|_| "the answer has an invalid TTL")?.map(|millis| (millis, stamp)));
+        ttls.push(millis.map_err(|_| "the response has an invalid TTL")?.map(|millis| (millis, stamp)));
     }
     Ok(ttls)
 }

@@ -98,7 +98,7 @@ fn merge_comparisons(later: &mut Compared, earlier: &Compared) {
 
 /// Sends `request` to `POST /verify`, or fetches the progress if it is `None`.
 async fn request_verify(client: &Client<Platform>, request: Option<Verify>) -> Result<Verified, CommandStatus> {
-    let body = request.as_ref().map(|request| serde_json::to_vec(request).expect("it is JSON")).unwrap_or_default();
+    let body = request.as_ref().map(|request| serde_json::to_vec(request).expect("API types serialize to JSON")).unwrap_or_default();
     let response = client.request(if request.is_some() { "POST" } else { "GET" }, "/verify", None, &body).await;
     decode(&require_ok(response)?.body).map_err(|error| report_error(&error))
 }
@@ -110,7 +110,7 @@ async fn wait(
     is_settled: fn(&VerifiedStore) -> bool,
 ) -> Result<Verified, CommandStatus> {
     let style = ProgressStyle::with_template("verifying {wide_bar} {bytes}/{total_bytes} ({eta} left)");
-    let bar = ProgressBar::new(0).with_style(style.expect("the template is sound"));
+    let bar = ProgressBar::new(0).with_style(style.expect("the progress bar template is valid"));
     let mut progress = (Vec::new(), env.now());
     loop {
         let verified = request_verify(client, None).await.inspect_err(|_| bar.finish_and_clear())?;
@@ -134,12 +134,12 @@ fn lost_keys(verified: &Verified) -> std::collections::BTreeSet<&String> {
 }
 
 fn report(verified: &Verified) -> CommandStatus {
-    let Compared { equal, different, undecided } = verified.replicas.as_ref().expect("no store reads any more");
+    let Compared { equal, different, undecided } = verified.replicas.as_ref().expect("replicas are compared once all stores have finished scrubbing");
     let is_healthy =
         |store: &VerifiedStore| store.state == ScrubState::Done && store.damaged == 0 && store.miscounted.is_empty();
     let is_healthy = verified.stores.iter().all(is_healthy) && different.is_empty() && undecided.is_empty();
     if out::is_json() {
-        out::print(serde_json::to_string(verified).expect("it is JSON"));
+        out::print(serde_json::to_string(verified).expect("API types serialize to JSON"));
     } else {
         verified
             .stores

@@ -91,7 +91,9 @@ pub(super) fn status(status: Status, now: Duration) -> RenderedOutput {
         let since = since.map_or_else(String::new, |since| format!(" (for {})", humantime::format_duration(since)));
         lines.push(format!("\n{}: {}{since}", variant_name(problem.severity).to_uppercase(), printable(&problem.what)));
         for (label, part) in [("under way", problem.under_way), ("to do", problem.remedy)] {
-            lines.extend((!part.is_empty()).then(|| format!("  {label}: {}", printable(&part))));
+            if !part.is_empty() {
+                lines.push(format!("  {label}: {}", printable(&part)));
+            }
         }
     }
     RenderedOutput {
@@ -107,7 +109,7 @@ pub(super) fn can_stop(status: Status, node: &str) -> RenderedOutput {
     let (verdict, exit_status) = match can_stop {
         Some(CanStop { yes: true, .. }) => (format!("{node} can stop now"), CommandStatus::Done),
         Some(CanStop { yes: false, .. }) => (format!("{node} must NOT stop now:"), CommandStatus::Unhealthy),
-        None => ("the answer does not say whether the node can stop".into(), CommandStatus::Failed),
+        None => ("the response does not say whether the node can stop".into(), CommandStatus::Failed),
     };
     let obstacles = can_stop.iter().flat_map(|check| &check.obstacles).map(|reason| format!("  {}", printable(reason)));
     RenderedOutput {
@@ -256,8 +258,12 @@ pub(super) fn users(Users { users, .. }: Users) -> RenderedOutput {
     let has_keyspaces = users.iter().any(|user| user.keyspace.is_some());
     let has_old_tokens = users.iter().any(|user| user.old_tokens_end.is_some());
     let mut header = vec!["user", "role", "reads", "writes"];
-    header.extend(has_keyspaces.then_some("keyspace"));
-    header.extend(has_old_tokens.then_some("end of old token"));
+    if has_keyspaces {
+        header.push("keyspace");
+    }
+    if has_old_tokens {
+        header.push("end of old token");
+    }
     let mut table = table(&header);
     let list = |prefixes: &[String]| prefixes.iter().map(json).collect::<Vec<_>>().join(", ");
     for user in users {

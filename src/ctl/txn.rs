@@ -33,7 +33,7 @@ pub struct TxnArgs {
 
 fn parse_idempotency_key(name: &str) -> Result<String, &'static str> {
     let is_valid = (1..=255).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
-    is_valid.then(|| name.to_owned()).ok_or("1 to 255 letters, digits and punctuation marks of ASCII are valid")
+    is_valid.then(|| name.to_owned()).ok_or("expected 1 to 255 ASCII letters, digits or punctuation marks")
 }
 
 pub(super) async fn txn(client: &Client<Platform>, TxnArgs { file, idempotency_key }: TxnArgs) -> CommandStatus {

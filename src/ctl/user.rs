@@ -292,7 +292,7 @@ async fn issue_token(
     name: &str,
     change: impl FnOnce(String) -> Change,
 ) -> CommandStatus {
-    let Some(token) = new_token() else { return report_error("the system gives no random numbers") };
+    let Some(token) = new_token() else { return report_error("the system's random number generator failed") };
     let response = send(env, nodes, change(token_hash_hex(token.as_bytes()))).await;
     if out::is_json() && matches!(response, Ok(Answer { status: 200, .. })) {
         out::print(json!({ "name": name, "token": token }));

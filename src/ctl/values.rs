@@ -39,7 +39,7 @@ pub fn token(text: &str) -> Result<String, String> {
     let read = |path: &str| text::read(Path::new(path)).map_err(|error| format!("the token in {path}: {error}"));
     let text = text.strip_prefix("file:").map_or_else(|| Ok(text.to_owned()), read)?;
     let token = text.trim_start_matches(BYTE_ORDER_MARK).trim();
-    if token.contains(['\r', '\n']) { Err("a token is one line".into()) } else { Ok(token.to_owned()) }
+    if token.contains(['\r', '\n']) { Err("a token must be a single line".into()) } else { Ok(token.to_owned()) }
 }
 
 /// Normalizes a node address, given as `host`, `host:port` or a URL, to `host:port`. A `token@` prefix is preserved.

@@ -78,10 +78,10 @@ async fn verify_on_node(
         env.clone().spawn("verify", async move {
             let mut connection = None;
             loop {
-                let next = work.lock().expect("no holder panics").next();
+                let next = work.lock().expect("lock poisoned").next();
                 let Some((key, value)) = next else { break };
                 if let Err(what) = read_back(&env, &node, &mut connection, &key, &value, give_up).await {
-                    differences.lock().expect("no holder panics").push(what);
+                    differences.lock().expect("lock poisoned").push(what);
                 }
                 bar.inc(1);
             }
@@ -92,7 +92,7 @@ async fn verify_on_node(
     // `recv` returns once every worker has dropped its sender.
     let _ = finished.recv().await;
     bar.finish_and_clear();
-    let mut differences = std::mem::take(&mut *differences.lock().expect("no holder panics"));
+    let mut differences = std::mem::take(&mut *differences.lock().expect("lock poisoned"));
     differences.sort();
     differences
 }
@@ -138,6 +138,6 @@ fn compare(key: &str, value: &str, body: &[u8]) -> Result<(), String> {
         Ok(read) if read.found && read.value == value => Ok(()),
         Ok(read) if read.found => Err(format!("{key:?}: is {:?}, and {value:?} in the file", read.value)),
         Ok(_) => Err(format!("{key:?}: is missing")),
-        Err(error) => Err(format!("{key:?}: not an answer: {error}")),
+        Err(error) => Err(format!("{key:?}: invalid response: {error}")),
     }
 }

@@ -45,7 +45,7 @@ impl WatchArgs {
         match (&self.key, &self.prefix, &self.end) {
             (Some(start), None, Some(end)) if !end.is_empty() && end <= start => Err("--end must come after the key"),
             (Some(start), None, Some(end)) => Ok(Keys::range(start, end)),
-            (Some(key), None, None) if key.is_empty() => Err("a key is not empty; --prefix '' watches all keys"),
+            (Some(key), None, None) if key.is_empty() => Err("the key must not be empty; --prefix '' watches all keys"),
             (Some(key), None, None) => Ok(Keys::one(key)),
             (Some(prefix), Some(None), _) | (None, Some(Some(prefix)), _) => Ok(Keys::prefix(prefix)),
             _ => Err("give either a key or --prefix PREFIX"),
@@ -162,7 +162,9 @@ fn print_json(event: &Event, watch: &Watch) {
         // Print the version as a string, since many JSON parsers round large integers.
         object.insert("version".into(), version.to_string().into());
         object.extend(lifetime.map(|remaining| ("ttl-ms".into(), json!(remaining.as_millis() as u64))));
-        object.extend(is_listed.then(|| ("listed".into(), true.into())));
+        if *is_listed {
+            object.insert("listed".into(), true.into());
+        }
     }
     let token = if *event == Event::Position { Some(watch.token()) } else { watch.short_token() };
     object.extend(token.map(|token| ("token".into(), token.into())));

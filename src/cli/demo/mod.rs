@@ -221,7 +221,7 @@ async fn wait_until_ready(nodes: &mut [Node], dir: &Path) -> Result<(), String> 
         }
         let Some(reason) = waiting else { return Ok(()) };
         if began.elapsed() > START_TIMEOUT {
-            return Err(format!("not all nodes serve after {START_TIMEOUT:?}: {reason}; logs are in {}", dir.display()));
+            return Err(format!("not all nodes are ready after {START_TIMEOUT:?}: {reason}; logs are in {}", dir.display()));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -289,7 +289,7 @@ async fn stop(nodes: &mut [Node]) {
     }
     for node in nodes.iter_mut().filter(|node| !node.has_exited) {
         if tokio::time::timeout(STOP_TIMEOUT, node.child.wait()).await.is_err() {
-            println!("node{} does not stop and is killed", node.number);
+            println!("node{} did not stop in time; killing it", node.number);
             let _ = node.child.kill().await;
         }
     }

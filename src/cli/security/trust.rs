@@ -72,7 +72,7 @@ impl TrustedCallers {
     /// Returns this machine's addresses, from the cache if it is fresh. If the kernel query fails, the list is empty,
     /// so fewer callers are admitted.
     fn interfaces(&self) -> Arc<[InterfaceAddress]> {
-        let mut cached = self.interfaces.lock().expect("no holder panics");
+        let mut cached = self.interfaces.lock().expect("lock poisoned");
         cached.take_if(|(read_at, _)| read_at.elapsed() > INTERFACES_MAX_AGE);
         let (_, addresses) = cached.get_or_insert_with(|| {
             let listed = interfaces::addresses().inspect_err(|error| {
@@ -88,7 +88,7 @@ impl TrustedCallers {
     /// Records a rejected caller for `ctl status`. Public addresses are skipped, since port scanners would crowd out
     /// the cluster's own clients.
     fn record_refusal(&self, caller: IpAddr) {
-        let mut refusals = self.refusals.lock().expect("no holder panics");
+        let mut refusals = self.refusals.lock().expect("lock poisoned");
         refusals.retain(|known, at| *known != caller && at.elapsed() < REFUSAL_MAX_AGE);
         if is_private(caller) && refusals.len() < REFUSALS_MAX {
             refusals.insert(caller, Instant::now());
@@ -116,7 +116,7 @@ impl CallerFilter for TrustedCallers {
     }
 
     fn recent_refusals(&self) -> Option<String> {
-        let refusals = self.refusals.lock().expect("no holder panics");
+        let refusals = self.refusals.lock().expect("lock poisoned");
         let recent = refusals.iter().filter(|(_, at)| at.elapsed() < REFUSAL_MAX_AGE);
         let callers = Vec::from_iter(recent.map(|(caller, _)| caller.to_string())).join(", ");
         (!callers.is_empty()).then(|| {

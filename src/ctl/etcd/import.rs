@@ -126,7 +126,7 @@ async fn copy_keys(
             // The etcd layer rejects larger writes, so a client could never update such a key.
             if pair_bytes > REQUEST_BYTES {
                 let reason = format!(
-                    "{} has {pair_bytes} bytes with its value; {REQUEST_BYTES} are valid",
+                    "{} has {pair_bytes} bytes with its value, which exceeds the limit of {REQUEST_BYTES}",
                     abbreviate_key(&kv.key)
                 );
                 return Err(Failure::Invalid(format!("the key {reason}")));

@@ -178,7 +178,7 @@ async fn delete(keyspaces: &Keyspaces<'_>, title: &str, is_confirmed: bool) -> R
         return Err(Failure::Invalid(message.into()));
     }
     keyspaces.delete(&keyspace.name).await.inspect_err(|_| {
-        eprintln!("matrixkv: the keyspace may be closed; the same command goes on with the deletion");
+        eprintln!("matrixkv: the keyspace may be closed; run the same command again to finish the deletion");
     })?;
     print_line!("the keyspace {title} is empty");
     Ok(CommandStatus::Done)

@@ -130,7 +130,7 @@ impl Source {
         let request = RangeRequest { key: UNBOUNDED, count_only: true, ..RangeRequest::default() };
         let RangeResponse { header, .. } = self.call("KV/Range", &request).await?;
         let revision = header.map(|header| header.revision).filter(|revision| *revision > 0);
-        revision.ok_or_else(|| Failure::NotNow(format!("{} names no revision", self.address)))
+        revision.ok_or_else(|| Failure::NotNow(format!("{} responded without a revision", self.address)))
     }
 
     /// Reads up to `limit` keys, starting at `key`, as of `revision`.

@@ -133,5 +133,5 @@ fn params(name: &str, hosts: Vec<String>, validity: Range<OffsetDateTime>) -> Re
 }
 
 fn issue_error(error: impl std::fmt::Display) -> String {
-    format!("no certificate is made: {error}")
+    format!("no certificate was created: {error}")
 }

@@ -41,10 +41,10 @@ impl Secret {
         let with_label = |label: &str| Vec::from_iter(sections.iter().filter(|section| section.tag().ends_with(label)));
         let authority_key = match with_label("PRIVATE KEY")[..] {
             [key] => {
-                KeyPair::try_from(key.contents()).map_err(|_| invalid("its private key is not of a MatrixKV CA"))?
+                KeyPair::try_from(key.contents()).map_err(|_| invalid("its private key does not belong to a MatrixKV CA"))?
             }
             [] => return Err(invalid("it has no private key of a CA in PEM format")),
-            _ => return Err(invalid("it has several private keys; of a further CA, add only the certificate")),
+            _ => return Err(invalid("it has several private keys; to trust another CA, add only its certificate")),
         };
         let token = match with_label(TOKEN_LABEL)[..] {
             [token] => Some(BASE64_STANDARD.encode(token.contents())),
@@ -64,10 +64,10 @@ impl Secret {
 pub fn create(path: &Path) -> Result<(), String> {
     let IssuedCertificate { certificate, key } = authority::create()?;
     let mut random = [0; TOKEN_BYTES];
-    SystemRandom::new().fill(&mut random).map_err(|_| "the system has no random numbers")?;
+    SystemRandom::new().fill(&mut random).map_err(|_| "the system's random number generator failed")?;
     let mut token = String::new();
     for byte in random {
-        write!(token, "{byte:02x}").expect("a string takes all text");
+        write!(token, "{byte:02x}").expect("writing to a String cannot fail");
     }
     // Put the token first. A truncated copy then lacks the key, and cannot be mistaken for a valid secret without a
     // token.

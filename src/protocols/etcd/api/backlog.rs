@@ -64,7 +64,7 @@ impl Backlog {
     /// Reserves part of the connection's share for a read response, waiting until the client has read enough earlier
     /// responses.
     pub async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
-        self.share.clone().acquire_many_owned(self.permits(bytes)).await.expect("it is never closed")
+        self.share.clone().acquire_many_owned(self.permits(bytes)).await.expect("the semaphore is never closed")
     }
 
     fn permits(&self, bytes: usize) -> u32 {
@@ -72,7 +72,7 @@ impl Backlog {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Instant>> {
-        self.unread.lock().expect("no holder panics")
+        self.unread.lock().expect("lock poisoned")
     }
 
     /// Wraps `response` so that it counts as unread until it has been written to the connection.

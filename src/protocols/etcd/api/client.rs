@@ -77,7 +77,7 @@ impl Connection {
     /// `v3lockpb.Lock/Lock`.
     pub async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
         let mut responses = self.responses(method, request).await?;
-        let response = responses.next().await?.ok_or_else(|| connection_error("the call has no response"))?;
+        let response = responses.next().await?.ok_or_else(|| connection_error("the call ended without a response"))?;
         // Read to the end of the stream, because the status is in the trailers.
         responses.next::<R>().await?;
         Ok(response)
@@ -112,7 +112,7 @@ impl Connection {
         grpc::parse_status(response.headers()).transpose()?;
         if !response.status().is_success() {
             return Err(connection_error(format_args!(
-                "the server answers {}, and may not be an etcd",
+                "the server responded with HTTP {}, and may not be an etcd server",
                 response.status()
             )));
         }
@@ -135,12 +135,12 @@ impl Responses {
             if let Some(message) = grpc::take_message(&mut self.buffer, i32::MAX as usize)? {
                 return R::decode(message).map(Some).map_err(connection_error);
             }
-            let frame = self.body.frame().await.ok_or_else(|| connection_error("the call has no status"))?;
+            let frame = self.body.frame().await.ok_or_else(|| connection_error("the call ended without a status"))?;
             match frame.map_err(connection_error)?.into_data() {
                 Ok(data) => self.buffer.extend_from_slice(&data),
                 Err(frame) => {
                     let outcome = frame.trailers_ref().and_then(grpc::parse_status);
-                    return outcome.ok_or_else(|| connection_error("the call has no status"))?.map(|()| None);
+                    return outcome.ok_or_else(|| connection_error("the call ended without a status"))?.map(|()| None);
                 }
             }
         }

@@ -78,7 +78,7 @@ impl RequestReader {
         };
         let message = message.ok_or_else(|| Status::invalid("the request is missing or incomplete"))?;
         while self.is_buffer_empty() && self.fill().await? {}
-        if self.is_buffer_empty() { Ok(message) } else { Err(Status::invalid("this call takes one request")) }
+        if self.is_buffer_empty() { Ok(message) } else { Err(Status::invalid("this method accepts only one request message")) }
     }
 
     /// Returns the next request of a stream, or `None` after the last one. This method is cancel-safe.
@@ -124,7 +124,7 @@ impl RequestReader {
             None => self.wait_for_frame().await?,
         };
         let Some(frame) = frame else { return Ok(false) };
-        let frame = frame.map_err(|error| Status::invalid(format_args!("the request broke off: {error}")))?;
+        let frame = frame.map_err(|error| Status::invalid(format_args!("failed to read the request body: {error}")))?;
         let Ok(data) = frame.into_data() else { return Ok(false) };
         if self.buffer.len() + data.len() > Budget::UNCHARGED_BYTES {
             // Release the memory permits of earlier messages. Otherwise a stream whose buffer never becomes completely

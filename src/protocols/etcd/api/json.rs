@@ -67,7 +67,7 @@ fn encode_field(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(
         Kind::Unsigned => {
             let number =
                 value.as_u64().or_else(|| text?.parse().ok()).or_else(|| parse_integral_float(value)?.try_into().ok());
-            WireValue::Number(number.ok_or_else(|| invalid("a whole number from 0"))?)
+            WireValue::Number(number.ok_or_else(|| invalid("a whole number that is not negative"))?)
         }
         Kind::Enum => {
             let by_name = field.enum_values.iter().position(|name| Some(*name) == text).map(|index| index as u64);
@@ -140,9 +140,9 @@ fn write_value(field: &Field, value: WireValue<'_>, out: &mut Vec<u8>) {
         (Kind::Bool, WireValue::Number(number)) => write!(out, "{}", number != 0),
         (Kind::Bytes, WireValue::Bytes(bytes)) => write!(out, "\"{}\"", STANDARD.encode(bytes)),
         (Kind::Text, WireValue::Bytes(text)) => write!(out, "{}", json!(String::from_utf8_lossy(text))),
-        _ => unreachable!("codec and table come from one declaration"),
+        _ => unreachable!("a field's wire type does not match its declared type"),
     };
-    written.expect("a vector takes all bytes");
+    written.expect("writing to a Vec cannot fail");
 }
 
 /// Returns the JSON body of a failed call.

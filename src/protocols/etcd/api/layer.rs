@@ -49,7 +49,7 @@ impl Layer {
     }
 
     fn keyspace(&self, name: &str) -> Arc<Keyspace> {
-        let mut keyspaces = self.keyspaces.lock().expect("no holder panics");
+        let mut keyspaces = self.keyspaces.lock().expect("lock poisoned");
         if let Some(keyspace) = keyspaces.get(name) {
             return keyspace.clone();
         }
@@ -58,7 +58,7 @@ impl Layer {
 
     /// Returns the keyspaces that this node has used.
     pub(crate) fn all_keyspaces(&self) -> Vec<Arc<Keyspace>> {
-        self.keyspaces.lock().expect("no holder panics").values().cloned().collect()
+        self.keyspaces.lock().expect("lock poisoned").values().cloned().collect()
     }
 
     /// Returns the number of watchers on this node, by keyspace name.
@@ -70,7 +70,7 @@ impl Layer {
     }
 
     pub(crate) fn meter(&self, name: &str) -> Arc<SizeMeter> {
-        let mut meters = self.meters.lock().expect("no holder panics");
+        let mut meters = self.meters.lock().expect("lock poisoned");
         meters.entry(name.to_owned()).or_insert_with(|| Arc::new(SizeMeter::new(self.shared.clone(), name))).clone()
     }
 
@@ -81,7 +81,7 @@ impl Layer {
             budget.charge(message.len())?;
             let Call { keyspace, timeout, command } = decode(message)?;
             match command.filter(|_| !keyspace.contains('\0')) {
-                None => Err(Error::unavailable("the node of the sequencer does not know this call")),
+                None => Err(Error::unavailable("the node that handles this keyspace does not support this command")),
                 Some(Command::Url(_)) => Ok(Reply { text: self.members.url.clone(), ..Reply::default() }),
                 Some(Command::Watchers(_)) => Ok(Reply { watchers: self.local_watchers(), ..Reply::default() }),
                 Some(Command::Repair(_)) => {

@@ -74,7 +74,7 @@ pub(crate) async fn read(
             }
         }
         if bytes > RESPONSE_BYTES_MAX {
-            return Err(Error::exhausted("the answer exceeds the 2 GB of a message; ask for fewer keys"));
+            return Err(Error::exhausted("the response exceeds gRPC's limit of 2 GB; request fewer keys"));
         }
     }
     let head = draft.view.head().await?;
@@ -135,7 +135,9 @@ impl StreamedRange {
             let mut chunk = Vec::with_capacity(page_bytes);
             for kv in page {
                 if is_json {
-                    chunk.extend((keys > 0).then_some(b','));
+                    if keys > 0 {
+                        chunk.push(b',');
+                    }
                     json::write_message(&kv.encode_to_vec(), KeyValue::fields(), &mut chunk);
                 } else {
                     message::encode(KVS_FIELD, &kv, &mut chunk);

@@ -44,10 +44,10 @@ impl Members {
                 .map(|reply| reply.text),
         };
         let responses = join_all(nodes.iter().map(request_url)).await;
-        let (mut urls, mut members) = (self.urls.lock().expect("no holder panics"), Vec::new());
+        let (mut urls, mut members) = (self.urls.lock().expect("lock poisoned"), Vec::new());
         for (Node { id, name, peer_url, .. }, response) in nodes.into_iter().zip(responses) {
             urls.extend(response.map(|url| (id, url)));
-            let unknown_url = || Status::unavailable(format_args!("{name} has not told this node its URL yet"));
+            let unknown_url = || Status::unavailable(format_args!("the client URL of node {name} is not known yet"));
             let url = urls.get(&id).ok_or_else(unknown_url)?;
             if !url.is_empty() {
                 members.push(Member { id, name, peer_urls: vec![peer_url], client_urls: vec![url.clone()] });

@@ -52,7 +52,7 @@ impl SizeMeter {
     }
 
     fn lock(&self) -> MutexGuard<'_, MeterState> {
-        self.state.lock().expect("no holder panics")
+        self.state.lock().expect("lock poisoned")
     }
 
     /// Returns the cached result, and starts a new measurement in the background if one is due.

@@ -19,7 +19,7 @@ impl ResponseSender {
     /// Sends a framed response, after waiting for the client to accept the earlier ones.
     pub async fn send(&self, response: Bytes) -> Result<(), Status> {
         let response = self.backlog.track(response, self.session.cache().host().now());
-        let permit = self.sender.reserve().await.map_err(|_| Status::unavailable("the client has gone"))?;
+        let permit = self.sender.reserve().await.map_err(|_| Status::unavailable("the client has disconnected"))?;
         // Check the login before each response, so that a removed user gets no more data while the periodic check is
         // asleep.
         self.session.require_valid_login()?;

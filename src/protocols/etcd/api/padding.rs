@@ -75,7 +75,7 @@ mod tests {
                 match padder.poll(|| Poll::Ready(items.next())) {
                     Poll::Ready(Some(Ok(chunk))) => message.extend(chunk),
                     Poll::Ready(Some(Err(status))) => break status,
-                    _ => panic!("it has no failure"),
+                    _ => panic!("the stream ended without an error"),
                 }
             };
             assert_eq!((message.len(), status), (opening.len() + missing, failure.unwrap_or(Status::STOPPED)));

@@ -62,7 +62,7 @@ impl Connection {
     /// Resolves when the connection must be closed, because the client is not reading its responses.
     pub async fn until_overdue(&self) {
         self.backlog.until_overdue(&self.layer.shared).await;
-        log::warn!("a client of etcd does not read its responses, so its connection is closed");
+        log::warn!("closing an etcd connection whose client is not reading its responses");
     }
 
     /// Handles an HTTP request and returns its response.
@@ -85,7 +85,7 @@ impl Connection {
     /// Returns the error response for `status`, as gRPC or as JSON depending on the request's `headers`.
     pub fn error_response(headers: &HeaderMap, status: &Status) -> Response<Body> {
         if !is_grpc(headers) {
-            let code = StatusCode::from_u16(status.code.http_status()).expect("the table has valid ones");
+            let code = StatusCode::from_u16(status.code.http_status()).expect("every gRPC code maps to a valid HTTP status");
             return with_status(code, json::error_body(status).into());
         }
         let mut response = with_type(grpc::CONTENT_TYPE, Body::empty());
@@ -99,7 +99,7 @@ impl Connection {
         // Reject browser requests. Otherwise any web page could make a visitor's browser write to a node on the
         // visitor's machine.
         if headers.contains_key(header::ORIGIN) {
-            return Err(Status::new(Code::PERMISSION_DENIED, "matrixkv: this port takes no requests from web pages"));
+            return Err(Status::new(Code::PERMISSION_DENIED, "matrixkv: this port does not accept requests from web pages"));
         }
         let is_grpc = is_grpc(headers);
         let route = Route::find(parts.uri.path(), is_grpc)?;

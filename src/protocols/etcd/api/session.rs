@@ -49,6 +49,6 @@ impl Session {
             Ok(Bytes::new())
         };
         self.caller.measure(kind, key.clone(), key.len(), Box::pin(sync)).await?;
-        Ok(head.expect("the sync has succeeded"))
+        Ok(head.expect("a successful read sets the head"))
     }
 }

@@ -68,7 +68,7 @@ impl Session {
                 outcome => return outcome,
             }
         }
-        Err(Error::unavailable("compactions overtake this read; ask for fewer keys"))
+        Err(Error::unavailable("the revision was repeatedly compacted during this read; request fewer keys"))
     }
 
     /// Returns a [`Draft`] without changes on which to run the read-only transaction `txn`, with the rows that `txn`
@@ -97,7 +97,7 @@ impl Session {
         }
         let handling = Box::pin(async {
             self.check(&txn)?;
-            let range = txn.success[0].request_range.as_ref().expect("it was just made");
+            let range = txn.success[0].request_range.as_ref().expect("the transaction was built from a range request");
             let response;
             (response, streamed) = self
                 .read_with_retries(&txn, || async { list::read(&self.draft_for(&txn).await?, range).await })
@@ -218,7 +218,7 @@ impl Session {
             Method::Unlock | Method::Proclaim | Method::Leader | Method::Resign => {
                 self.handle_election_call(method, request).await?
             }
-            _ => unreachable!("the other methods have their own ways"),
+            _ => unreachable!("all other methods are dispatched before this function"),
         })
     }
 

@@ -66,7 +66,7 @@ fn check_items(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<()
     let check_key = |key: &[u8], range_end: &[u8]| match key.len().max(range_end.len()) {
         _ if key.is_empty() => Err(Status::EMPTY_KEY),
         bytes if bytes > key_bytes + usize::from(!range_end.is_empty()) => {
-            Err(Status::invalid(format_args!("a key has {bytes} bytes; {key_bytes} are valid (limits.key-bytes-max)")))
+            Err(Status::invalid(format_args!("a key of {bytes} bytes exceeds the limit of {key_bytes} (limits.key-bytes-max)")))
         }
         _ => Ok(()),
     };

@@ -85,7 +85,7 @@ pub(crate) fn trailers(failure: Option<&Status>) -> HeaderMap {
     };
     let message = utf8_percent_encode(message, ESCAPED_CHARS).to_string();
     trailers.insert("grpc-status", u16::from(code.0).into());
-    trailers.insert("grpc-message", message.try_into().expect("it is escaped"));
+    trailers.insert("grpc-message", message.try_into().expect("a percent-encoded message is a valid header value"));
     trailers
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn parse_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Sta
         })
     };
     let Some(text) = headers.get("grpc-timeout") else { return Ok(None) };
-    let invalid = || Status::invalid("grpc-timeout: up to eight digits and one of H, M, S, m, u and n are valid");
+    let invalid = || Status::invalid("grpc-timeout must be up to eight digits followed by H, M, S, m, u or n");
     // Cap the timeout at one year. The header allows thousands of years, which a timer cannot represent.
     Ok(Some(parse(text.as_bytes()).ok_or_else(invalid)?.min(Duration::from_secs(365 * 86_400))))
 }

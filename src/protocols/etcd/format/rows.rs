@@ -231,7 +231,7 @@ pub struct RowKeys {
 impl RowKeys {
     /// Returns the key builder for the keyspace of the user `name`. The default keyspace has the empty name.
     pub fn for_keyspace(name: &str) -> RowKeys {
-        assert!(!name.contains('\0'), "the name of a user is checked when it is added");
+        assert!(!name.contains('\0'), "a keyspace name must not contain a zero byte");
         RowKeys { prefix: [RESERVED, b"s", name.as_bytes(), b"\0"].concat().into() }
     }
 

@@ -27,8 +27,8 @@ impl<'a> Budget<'a> {
     pub fn charge(&mut self, bytes: usize) -> Result<(), Error> {
         self.bytes += bytes;
         if self.bytes > self.bytes_max {
-            let reason = format_args!("the answer has more than {} bytes (limits.memory-max)", self.bytes_max);
-            return Err(Error::exhausted(format_args!("{reason}; ask for fewer keys, or for no values")));
+            let reason = format_args!("the response exceeds {} bytes (limits.memory-max)", self.bytes_max);
+            return Err(Error::exhausted(format_args!("{reason}; request fewer keys, or keys without values")));
         }
         if self.bytes > self.reserved {
             // Reserve an extra eighth, to keep the number of permits small.
@@ -52,7 +52,7 @@ impl<'a> Budget<'a> {
 
 /// Attaches `permit` to `bytes`, so that the permit is held until the bytes have been sent and dropped.
 pub(crate) fn attach_permit(bytes: Bytes, permit: Permit<'static>) -> Bytes {
-    struct BytesWithPermit(Bytes, #[expect(dead_code, reason = "it is kept for its drop")] Permit<'static>);
+    struct BytesWithPermit(Bytes, #[expect(dead_code, reason = "the permit is held only to be released on drop")] Permit<'static>);
     impl AsRef<[u8]> for BytesWithPermit {
         fn as_ref(&self) -> &[u8] {
             &self.0

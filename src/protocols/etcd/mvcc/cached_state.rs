@@ -111,9 +111,9 @@ impl CachedState {
     /// Updates the cache with a head (the keyspace's metadata row) from the same commit history, and with the log rows
     /// that were read with it.
     pub fn advance(&mut self, head: &Head, batches: Vec<Arc<LogBatch>>, size: TailLimits, now: Instant) {
-        let cached = self.head.as_mut().expect("the first head has a new lineage");
+        let cached = self.head.as_mut().expect("the first head is stored by reset, before any advance");
         if cached.commits < head.commits {
-            invariant!(cached.revision <= head.revision, "the head goes back from revision {}", cached.revision);
+            invariant!(cached.revision <= head.revision, "the keyspace's revision decreased from {}", cached.revision);
             *cached = head.clone();
         }
         batches.into_iter().for_each(|batch| self.tail.push(batch, size));

@@ -25,7 +25,7 @@ pub(crate) struct RangeCount {
 
 impl CountCache {
     fn lock(&self) -> MutexGuard<'_, VecDeque<RangeCount>> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 
     /// Returns the cached count of the smallest range that has the same end as `range` and the same or an earlier

@@ -93,7 +93,7 @@ impl<'a> Draft<'a> {
 
     /// Converts the draft into a log row, or returns `None` if it has no revisions.
     pub async fn into_row(self) -> Result<Option<LogRow>, Error> {
-        assert!(!self.is_revision_open, "each request ends its revision");
+        assert!(!self.is_revision_open, "cannot commit while a revision is in progress");
         let (after, commits) = self.view.head().await.map(|head| (head.revision, head.commits))?;
         let Draft { revisions, events, parts, .. } = self;
         Ok((revisions > 0).then_some(LogRow { after, last: after + revisions, events, parts, commits }))
@@ -215,7 +215,7 @@ impl<'a> Draft<'a> {
     }
 
     async fn push(&mut self, event: Event) -> Result<(), Error> {
-        assert!(self.view.is_for_sequencer(), "only a sequencer writes");
+        assert!(self.view.is_for_sequencer(), "cannot write through a read-only view");
         let bytes = prost::encoding::message::encoded_len(3, &event);
         if !self.events.is_empty() && self.event_bytes + bytes > self.view.cache.limits().part_bytes {
             Box::pin(self.stage_part()).await?;

@@ -108,7 +108,7 @@ impl KeyspaceCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, CachedState> {
-        self.state.lock().expect("no holder panics")
+        self.state.lock().expect("lock poisoned")
     }
 
     /// Sends `command` to another node, without retrying.
@@ -409,7 +409,7 @@ impl KeyspaceCache {
         match self.storage().transact(self.fenced_program(sequencer, writes), SpacePolicy::Free).await {
             Ok(result) if result.conditions_held => Ok(()),
             Ok(_) => Err(Cause::Deposed.into()),
-            Err(error) if error.may_have_happened() => Err(Error::unavailable("a shard did not answer in time")),
+            Err(error) if error.may_have_happened() => Err(Error::unavailable("a shard did not respond in time")),
             Err(error) => Err(error),
         }
     }

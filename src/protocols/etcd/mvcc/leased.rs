@@ -32,7 +32,7 @@ pub(crate) struct LeasedKeys {
 impl LeasedKeys {
     /// Starts listing the keys of `lease`.
     pub async fn for_lease(draft: &Draft<'_>, lease: i64) -> Result<LeasedKeys, Error> {
-        Ok(LeasedKeys::for_leases(draft, &[lease]).await?.pop().expect("there is one for each lease"))
+        Ok(LeasedKeys::for_leases(draft, &[lease]).await?.pop().expect("for_leases returns one list per lease"))
     }
 
     /// Starts listing the keys of each of `leases`, with a single pass over the log.

@@ -40,7 +40,7 @@ impl HistoryCache {
         }
         while self.bytes > bytes_max {
             let earliest = self.order.pop_front().and_then(|last| self.batches.remove(&last));
-            self.bytes -= earliest.expect("the bytes are theirs").bytes;
+            self.bytes -= earliest.expect("a cache with a non-zero size has entries").bytes;
         }
     }
 
@@ -112,7 +112,7 @@ impl LogTail {
         self.bytes += batch.bytes;
         self.batches.push_back(batch);
         while self.bytes > size.log_bytes {
-            self.bytes -= self.batches.pop_front().expect("the bytes are theirs").bytes;
+            self.bytes -= self.batches.pop_front().expect("a cache with a non-zero size has entries").bytes;
         }
     }
 

@@ -77,7 +77,7 @@ impl Overlay {
             self.bytes -= bytes_of(&key, &replaced);
         }
         while self.bytes > self.bytes_max && self.changes.len() > 1 {
-            let (key, dropped) = self.changes.pop_last().expect("there are two");
+            let (key, dropped) = self.changes.pop_last().expect("the overlay has at least two changes");
             self.bytes -= bytes_of(&key, &dropped);
             self.range.end = key.into();
         }
@@ -86,7 +86,7 @@ impl Overlay {
     /// Returns the first changes in `window`, up to about `bytes_max`. If they do not cover the whole window, also
     /// returns the key at which they end.
     pub fn changes_in(&self, window: &KeyRange, bytes_max: usize) -> (Changes, Option<Vec<u8>>) {
-        assert!(self.range.contains(&window.start), "a page begins inside its overlay");
+        assert!(self.range.contains(&window.start), "a page must start within the overlay's range");
         let mut first = Changes::new();
         let mut bytes = 0;
         let from_start = self.changes.range::<[u8], _>((Bound::Included(&window.start[..]), Bound::Unbounded));

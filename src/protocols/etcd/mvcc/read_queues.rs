@@ -45,7 +45,7 @@ impl ReadQueues {
     /// Waits for the permits to read one page of the log from the cluster.
     pub async fn acquire_log_read(&self) -> [SemaphorePermit<'_>; 2] {
         let own = self.log_readers.acquire().await;
-        [own, self.shared.log_readers().acquire().await].map(|permit| permit.expect("they are never closed"))
+        [own, self.shared.log_readers().acquire().await].map(|permit| permit.expect("the semaphores are never closed"))
     }
 
     /// Acquires the memory for one page without waiting. Returns `None` if there is none, or if another range read is

@@ -67,7 +67,7 @@ pub(crate) struct Subscription {
 
 impl Subscriptions {
     fn lock(&self) -> MutexGuard<'_, SubscriptionTable> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock().expect("lock poisoned")
     }
 
     /// Returns whether any call is waiting for events, in which case the node should fetch each new revision
@@ -138,7 +138,7 @@ impl SubscriptionTable {
     fn wake(&self, range: &KeyRange) {
         for SubscriptionEntry { id, wakeup, is_parked } in self.index.watchers(range) {
             if is_parked.swap(false, SeqCst) {
-                wakeup.woken.lock().expect("no holder panics").insert(*id, self.revision + 1);
+                wakeup.woken.lock().expect("lock poisoned").insert(*id, self.revision + 1);
                 wakeup.notify.notify_one();
             }
         }
@@ -148,13 +148,13 @@ impl SubscriptionTable {
 impl Listener {
     pub fn subscribe(&self, range: KeyRange, id: i64) -> Subscription {
         // Clear any wakeup left over from an earlier subscription with the same id.
-        self.wakeup.woken.lock().expect("no holder panics").remove(&id);
+        self.wakeup.woken.lock().expect("lock poisoned").remove(&id);
         self.subscriptions.add(range, id, &self.wakeup)
     }
 
     /// Returns the ids of the subscriptions woken since the last call, each with the first revision that may affect it.
     pub fn take_woken(&self) -> BTreeMap<i64, i64> {
-        std::mem::take(&mut self.wakeup.woken.lock().expect("no holder panics"))
+        std::mem::take(&mut self.wakeup.woken.lock().expect("lock poisoned"))
     }
 
     /// Resolves once a subscription has been woken since this method last resolved.

@@ -171,7 +171,7 @@ fn execute<'a>(
     budget: &'a mut Budget<'_>,
 ) -> Pending<'a, TxnResponse> {
     async move {
-        let succeeded = outcomes.pop().expect("the way is the same");
+        let succeeded = outcomes.pop().expect("select_branches recorded an outcome for each executed transaction");
         let mut responses = Vec::with_capacity(txn.branch(succeeded).count());
         for op in txn.branch(succeeded) {
             let mut response = ResponseOp::default();

@@ -119,7 +119,7 @@ impl<'a> View<'a> {
     }
 
     fn prefetched(&self) -> MutexGuard<'_, Vec<Prefetched>> {
-        self.prefetched.lock().expect("no holder panics")
+        self.prefetched.lock().expect("lock poisoned")
     }
 
     /// Prefetches the rows for a later call of [`Self::page`] with the same arguments. Returns their size and the start
@@ -140,7 +140,7 @@ impl<'a> View<'a> {
             },
         };
         let entry = self.read_rows(range, spec, page_permit).await?;
-        assert!(self.head.get().is_none(), "the head is read after the rows");
+        assert!(self.head.get().is_none(), "rows must be prefetched before the head is read");
         let found = (entry.stored.page.bytes(), entry.stored.page.next.clone());
         self.prefetched().push(entry);
         Ok(Some(found))

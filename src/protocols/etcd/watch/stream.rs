@@ -101,7 +101,7 @@ impl<'a> WatchStream<'a> {
 
     /// Queues the responses for the next events that the watchers need, and any progress notifications that are due.
     pub async fn run_round(&mut self) -> Result<NextRound, Error> {
-        let head = self.cache.cached_head().expect("there was a sync").ensure_open()?;
+        let head = self.cache.cached_head().expect("the keyspace's head was read when the stream opened").ensure_open()?;
         // Collect the woken watchers only after reading the latest revision above, so that they include every watcher
         // with an event up to that revision.
         for (id, next) in self.listener.take_woken() {
@@ -180,7 +180,7 @@ impl<'a> WatchStream<'a> {
             cache.shared.watcher_permit().ok_or("matrixkv: this node has too many watchers (limits.watchers-max)")?;
         let mut id = request.watch_id;
         if id == 0 {
-            id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).expect("watchers are few");
+            id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).expect("an unused watch id exists");
             self.next_id = id + 1;
         }
         let next = if request.start_revision == 0 { head.revision + 1 } else { request.start_revision };

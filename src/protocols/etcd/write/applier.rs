@@ -66,7 +66,7 @@ impl<'a> Applier<'a> {
                 }
                 Err(error) => {
                     if !error.is(Cause::Deposed) {
-                        log::warn!(keyspace = self.cache.name, %error, "the log of an etcd keyspace is not applied yet");
+                        log::warn!(keyspace = self.cache.name, %error, "failed to apply the log of an etcd keyspace; retrying");
                     }
                     host.sleep(RETRY_DELAY).await;
                 }

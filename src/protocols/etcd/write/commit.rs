@@ -148,9 +148,9 @@ impl<'a> Committer<'a> {
         mut writes: Vec<(Bytes, Edit)>,
         space: SpacePolicy,
     ) -> Result<(), Error> {
-        assert!(next.commits > self.head.commits, "a commit is counted");
-        assert!(next.revision >= self.head.revision, "the revision never falls");
-        assert!((self.head.applied..=next.revision).contains(&next.applied), "the mark rises, up to the revision");
+        assert!(next.commits > self.head.commits, "a commit must increase the commit count");
+        assert!(next.revision >= self.head.revision, "a commit must not decrease the revision");
+        assert!((self.head.applied..=next.revision).contains(&next.applied), "the applied revision must neither decrease nor exceed the latest revision");
         let rows = &self.cache.rows;
         let next_row = Bytes::from(next.encode_to_vec());
         let began = self.cache.host().now();
@@ -180,7 +180,7 @@ impl<'a> Committer<'a> {
         self.writer.state().record_commit(now.since(began), now);
         // Decode the log row from its encoded bytes before caching it. The original events are slices of request
         // buffers, which the cache would keep alive.
-        let batch = row.map(|row| LogBatch::decode(row).expect("it was just encoded"));
+        let batch = row.map(|row| LogBatch::decode(row).expect("a log row that this node encoded is valid"));
         self.cache.update(Some(&self.head), &next, Vec::from_iter(batch.clone()));
         self.progress.committed(&next, batch.as_deref());
         // Advance `committed_at` only by the whole milliseconds that were added to the compaction age. Setting it to

@@ -81,7 +81,7 @@ impl<'a> FencedWriter<'a> {
         let shards = self.by_shard(writes);
         probe!(Etcd, shards.len() > 1, "an etcd applier writes several shards at once");
         let shards = Mutex::new(shards);
-        let next_shard = || shards.lock().expect("no holder panics").pop();
+        let next_shard = || shards.lock().expect("lock poisoned").pop();
         let this = &*self;
         let run_transactions = async |fence: Bytes| {
             while let Some(transactions) = next_shard() {
@@ -141,7 +141,7 @@ impl<'a> FencedWriter<'a> {
                 bytes = 0;
             }
             bytes += key.len() + edit.bytes().max(old_bytes);
-            all.last_mut().expect("there is one now").push((key, edit));
+            all.last_mut().expect("an element was pushed if the list was empty").push((key, edit));
         }
         all
     }

@@ -63,7 +63,7 @@ impl Jobs {
 /// still waiting. Any other requests to resign that are queued before it are rejected.
 pub(crate) fn take_resign_request(jobs: &mut VecDeque<Job>, sequencer_id: u64) -> Option<Job> {
     while let Some(index) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {
-        let job = jobs.remove(index).expect("it was found");
+        let job = jobs.remove(index).expect("position returned a valid index");
         if job.command == Command::Resign(sequencer_id) && !job.reply.is_closed() {
             return Some(job);
         }

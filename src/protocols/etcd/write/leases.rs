@@ -183,7 +183,7 @@ impl Leases {
             CheckpointState::Due(time) => drop(self.by_checkpoint_time.insert((time, id))),
             CheckpointState::Written(_) => self.checkpoints += 1,
         }
-        invariant!(self.by_deadline.len() == self.by_id.len(), "a lease has two timers");
+        invariant!(self.by_deadline.len() == self.by_id.len(), "the lease indexes by id and by deadline differ in size");
     }
 
     pub fn remove(&mut self, id: i64) {

@@ -79,7 +79,7 @@ pub(super) async fn load_leases(
             // not remove an ignored checkpoint from the lease's row, so after the next failover it could count as valid
             // and expire the lease early.
             let rollbacks =
-                rollback_count(cache, id).ok_or_else(|| Error::unavailable("the shard of a lease is not known"))?;
+                rollback_count(cache, id).ok_or_else(|| Error::unavailable("the route to a lease's shard is not known yet"))?;
             row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
         }
         let handed_over = remaining.get(&id).copied();

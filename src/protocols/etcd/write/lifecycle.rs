@@ -94,7 +94,7 @@ impl SequencerState {
         // Never leave the phase `Resigned`. Another node can force a resignation at any time, and the resigned task may
         // still attempt a transition before it exits.
         if self.phase != Phase::Resigned {
-            assert_eq!(self.phase, from, "a sequencer enters the phase {to:?}");
+            assert_eq!(self.phase, from, "invalid sequencer transition to {to:?}");
             self.phase = to;
         }
     }
@@ -166,7 +166,7 @@ impl SequencerState {
     /// Records that the sequencer (the task that orders a keyspace's writes) has exited, so that the next job starts a
     /// new one. The lease timers are kept, unless the sequencer was replaced or has resigned.
     pub fn on_exit(&mut self, is_replaced: bool) {
-        assert!(self.has_sequencer(), "only a sequencer that runs can end");
+        assert!(self.has_sequencer(), "a sequencer exited although none was running");
         let SequencerState { sequencer_id, leases, phase, .. } = mem::take(self);
         if !is_replaced && phase != Phase::Resigned {
             self.sequencer_id = sequencer_id;

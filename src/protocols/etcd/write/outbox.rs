@@ -35,14 +35,14 @@ impl Outbox {
         reply: oneshot::Sender<Result<Reply, Error>>,
         bytes_max: usize,
     ) -> bool {
-        let mut batches = self.0.lock().expect("no holder panics");
+        let mut batches = self.0.lock().expect("lock poisoned");
         let is_open =
             |last: &ForwardBatch| last.node == node && last.writes.len() < WRITES_MAX && last.bytes < bytes_max;
         let is_new = !batches.last().is_some_and(is_open);
         if is_new {
             batches.push(ForwardBatch { node, timeout, writes: Vec::new(), bytes: 0, replies: Vec::new() });
         }
-        let batch = batches.last_mut().expect("there is one now");
+        let batch = batches.last_mut().expect("an element was pushed if the list was empty");
         (batch.timeout, batch.bytes) = (batch.timeout.min(timeout), batch.bytes + write.len());
         batch.writes.push(write);
         batch.replies.push(reply);
@@ -50,6 +50,6 @@ impl Outbox {
     }
 
     pub fn take_oldest(&self) -> ForwardBatch {
-        self.0.lock().expect("no holder panics").remove(0)
+        self.0.lock().expect("lock poisoned").remove(0)
     }
 }

@@ -132,7 +132,7 @@ impl<'a> Proposal<'a> {
             | Command::Resign(_)
             | Command::Watchers(_)
             | Command::Writes(_) => {
-                unreachable!("these are in no round")
+                unreachable!("this command is never evaluated as part of a commit")
             }
         }
         Ok(Reply { revision: self.draft.revision().await?, ..reply })

@@ -69,7 +69,7 @@ async fn run(writer: Arc<Writer>) {
     let mut jobs = Jobs::default();
     let error = match Sequencer::take_over(&writer).await {
         Ok(mut sequencer) => {
-            log::debug!(keyspace, "this node sequences an etcd keyspace");
+            log::debug!(keyspace, "started the sequencer of an etcd keyspace");
             let progress = sequencer.committer.progress().clone();
             let applier = Applier::new(&writer, sequencer.committer.head(), &progress);
             let sequencer_id = sequencer.committer.head().sequencer;
@@ -86,7 +86,7 @@ async fn run(writer: Arc<Writer>) {
         }
         Err(error) => error,
     };
-    log::debug!(keyspace, %error, "this node no longer sequences an etcd keyspace");
+    log::debug!(keyspace, %error, "the sequencer of an etcd keyspace has exited");
     writer.on_exit(&mut jobs.queue, error.is(Cause::Deposed));
     jobs.fail(error);
 }
@@ -196,7 +196,7 @@ impl<'a> Sequencer<'a> {
         if draft.is_revision_open() {
             drop(draft);
             self.committer.abandon_draft(has_parts).await?;
-            let (job, failure) = jobs.batch.pop_back().zip(results.pop()).expect("it has opened the revision");
+            let (job, failure) = jobs.batch.pop_back().zip(results.pop()).expect("the last evaluated job left the revision open");
             job.respond(failure);
             jobs.requeue_from(0);
             return Ok(());

@@ -127,7 +127,7 @@ impl<'a> Trimmer<'a> {
 
     async fn back_off(&self, error: Error) {
         if !error.is(Cause::Deposed) {
-            log::warn!(keyspace = self.cache.name, %error, "the history of an etcd keyspace is not removed yet");
+            log::warn!(keyspace = self.cache.name, %error, "failed to remove the compacted history of an etcd keyspace; retrying");
         }
         self.cache.host().sleep(RETRY_DELAY).await;
     }

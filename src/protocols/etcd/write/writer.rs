@@ -52,11 +52,11 @@ impl Writer {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, SequencerState> {
-        self.state.lock().expect("no holder panics")
+        self.state.lock().expect("lock poisoned")
     }
 
     fn inbox(&self) -> MutexGuard<'_, VecDeque<Job>> {
-        self.inbox.lock().expect("no holder panics")
+        self.inbox.lock().expect("lock poisoned")
     }
 
     /// Queues `job`, if any. Returns whether the caller must start a sequencer (the task that orders a keyspace's

@@ -79,7 +79,7 @@ pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
     let shared = shared.clone();
     let task = async move {
         if let Err(error) = repair_all(&shared).await {
-            log::warn!(%error, "the etcd keyspaces are not repaired yet after the restore, and serve nothing until they are");
+            log::warn!(%error, "failed to repair the etcd keyspaces after the restore; they are unavailable until a retry succeeds");
             shared.host.sleep(RETRY_DELAY).await;
         }
         drop(permit);
@@ -104,7 +104,7 @@ async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     for name in shared.keyspace_names().await? {
         match Repair::new(shared, &fence, &name).run(restore).await {
             // Skip a corrupt keyspace. It serves no requests, and must not block the other keyspaces or `ctl restore`.
-            Err(error) if error.is(Cause::Corrupt) => log::error!(keyspace = name, %error, "an etcd keyspace is lost"),
+            Err(error) if error.is(Cause::Corrupt) => log::error!(keyspace = name, %error, "cannot repair a corrupt etcd keyspace"),
             outcome => outcome?,
         }
     }

@@ -87,7 +87,7 @@ impl<'a> Repair<'a> {
             (self.rows.head(), Edit::Put(raised.encode_to_vec().into())),
         ];
         self.fence.write(writes).await?;
-        log::info!(keyspace = self.name, revision, "an etcd keyspace continues after the restore");
+        log::info!(keyspace = self.name, revision, "repaired an etcd keyspace after the restore");
         Ok(())
     }
 
