@@ -62,9 +62,9 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         return ExitCode::from(2);
     }
     config.http_address = Some(http_address.clone());
-    if let Some(reason) = Mounts::read().volatility(&config.dir_data) {
-        config.volatile_data = Some(reason.reason());
-        tracing::warn!("{}", reason.warning(&config.dir_data));
+    if let Some(volatility) = Mounts::read().volatility(&config.dir_data) {
+        config.volatile_data = Some(volatility.reason());
+        tracing::warn!("{}", volatility.warning(&config.dir_data));
     }
     if !config.security.token_auth {
         tracing::warn!("security.token-auth = false: this node checks no tokens, and every client has all rights");
