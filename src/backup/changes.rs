@@ -27,7 +27,7 @@ use super::{
 /// The rows of a page, each with the rest of its TTL in milliseconds.
 fn rows_of(page: &Page) -> impl Iterator<Item = (&str, Option<u64>)> {
     let mut ttls = page.ttls.iter().peekable();
-    planted!(BackUpNoLifetimes, ttls.by_ref().for_each(drop));
+    planted!(BackUpWithoutTtls, ttls.by_ref().for_each(drop));
     let lines = page.rows.split_terminator('\n').enumerate();
     lines.map(move |(place, line)| (line, ttls.next_if(|(row, _)| *row == place).map(|(_, millis)| *millis)))
 }

@@ -49,7 +49,7 @@ impl TargetClock {
         let TargetClock::Known { unix_millis, since } = self else { return true };
         let (Some(millis), Some(stamp)) = (&mut entry.millis, &mut entry.stamp) else { return true };
         let passed = (unix_millis + now.since(since).as_millis() as u64).saturating_sub(*stamp);
-        planted!(RestoreIgnoresStamp, let passed = 0);
+        planted!(RestoreIgnoresBackupAge, let passed = 0);
         *stamp += passed;
         *millis = millis.saturating_sub(passed);
         *millis > 0

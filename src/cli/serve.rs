@@ -63,7 +63,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     }
     config.http_address = Some(http_address.clone());
     if let Some(volatility) = Mounts::read().volatility(&config.dir_data) {
-        config.volatile_data = Some(volatility.reason());
+        config.volatile_data_reason = Some(volatility.reason());
         tracing::warn!("{}", volatility.warning(&config.dir_data));
     }
     if !config.security.token_auth {
@@ -91,7 +91,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         }
     };
     protection.warning.iter().for_each(|warning| tracing::warn!("{warning}"));
-    config.address_doubt = runtime.block_on(own_address::address_warning(&config));
+    config.address_mistake_warning = runtime.block_on(own_address::address_warning(&config));
     let options = NodeOptions { config, http_address, build: ClusterVersion::BUILD };
     let outcome = runtime.block_on(run(options, protection, args.fault_hook));
     shut_down_runtime(runtime);

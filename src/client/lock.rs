@@ -287,9 +287,9 @@ impl<E: Env> LockTask<E> {
     /// Sets the time until which this program considers the lock held: the time at which the request was `sent`, plus
     /// the TTL, minus a safety margin.
     fn extend_deadline(&self, sent: Instant) {
-        planted!(LockFromAnswer, let sent = self.now());
+        planted!(LockTtlFromResponse, let sent = self.now());
         let until = sent + (self.ttl - self.ttl / MARGIN_TTL_DIVISOR);
-        planted!(OverstayLock, let until = until + self.ttl);
+        planted!(HoldLockPastTtl, let until = until + self.ttl);
         *self.valid_until.lock().expect("lock poisoned") = until;
     }
 

@@ -49,7 +49,7 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
         host: &str,
         look_up: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
-        planted!(WaitForSlowName, return look_up.await);
+        planted!(CancelSlowDnsLookup, return look_up.await);
         let done_signal = self.start_lookup(env, host, look_up);
         if self.cached_result(host).is_some() {
             let is_late = within(env, FRESH_LOOKUP_TIMEOUT, done_signal.raised()).await.is_none();

@@ -333,7 +333,7 @@ impl Node {
         if is_forming {
             context.spawn("wait for replicas", forming::wait_until_formed(context.clone()));
         }
-        setup_checks::set_warning(&context, "addresses", context.config.address_doubt.as_deref());
+        setup_checks::set_warning(&context, "addresses", context.config.address_mistake_warning.as_deref());
         if !context.config.peers.is_empty() {
             context
                 .env
@@ -377,7 +377,7 @@ impl Node {
         // hand them over only after the leaderships have moved.
         let roles_moved = join_all(self.services.iter().map(|service| service.hand_over()));
         within(&self.context.env, DRAIN_TIMEOUT, join(self.clients_drained.recv(), roles_moved)).await;
-        planted!(LeaveWithoutGoodbye, return);
+        planted!(CloseConnectionsWithWritesInFlight, return);
         // Close the connections gracefully, because other nodes may not know yet that the leaderships have moved, and
         // still send requests here.
         within(&self.context.env, DISCONNECT_TIMEOUT, self.context.network.leave()).await;

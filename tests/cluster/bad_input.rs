@@ -59,7 +59,7 @@ fn invalid_requests_get_an_error_and_change_nothing() {
         ("GET", "/get?key=kkkkkkkkkkkkkkkkk", b"", 400, "17 bytes; 1 to 16 are valid"),
         ("GET", &long_path, b"", 431, "(no error)"),
         ("GET", "/get?key=k&consistency=stale", b"", 400, "unknown parameter \"consistency\""),
-        ("GET", "/shards?local=maybe", b"", 400, "true or false are valid"),
+        ("GET", "/shards?local=maybe", b"", 400, "expected true or false"),
         ("GET", "/nothing", b"", 404, "there is no path /nothing"),
         ("GET", "/nothing/here", b"", 404, "there is no path /nothing/here"),
         ("GET", "/set", b"", 405, "this path takes POST"),

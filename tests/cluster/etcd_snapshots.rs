@@ -238,7 +238,7 @@ fn a_repair_that_a_crash_has_interrupted_raises_no_keyspace_twice() {
     Torn { node: &node, rows: RowKeys::for_keyspace("second") }
         .current(3, "a")
         .head(3, 0)
-        .set(rows::restore_row_key(), &[0; 16]);
+        .set(rows::repair_status_key(), &[0; 16]);
     let mut node = node.kill().start();
     node.wait_until_ready();
     assert_eq!(contents(&Client::connect(&node, None)), (2 + RESTORE_REVISION_BUMP, "k=1".into()));

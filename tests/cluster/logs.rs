@@ -102,7 +102,7 @@ fn slow_requests_are_logged_in_json() {
 /// have the level `info`. `matrixkv::raft` and `matrixkv::shard` log nothing.
 const NODE: (&str, &str) = ("matrixkv::node", "a new cluster is founded");
 const PROPHET: (&str, &str) = ("matrixkv::prophet", "this node leads Prophet");
-const ROUTER: (&str, &str) = ("matrixkv::node::router", "a store is known");
+const ROUTER: (&str, &str) = ("matrixkv::node::router", "discovered a store");
 const STORE: (&str, &str) = ("matrixkv::store", "the disk is full");
 
 /// Runs a new node with `MATRIXKV_LOG=filter` until it has logged the expected messages, and returns its log.

@@ -214,7 +214,7 @@ fn impossible_commands_are_refused_and_change_nothing() {
     let answer = node.request("PUT", "/operators", b"{}");
     assert_eq!(answer.status, 405, "{answer:?}");
     assert!(answer.head.contains("allow: GET, HEAD, POST"), "{answer:?}");
-    for (path, why) in [("/explain", "shard is missing"), ("/explain?shard=one", "a shard's number is valid")] {
+    for (path, why) in [("/explain", "shard is missing"), ("/explain?shard=one", "expected a shard id")] {
         let answer = node.request("GET", path, b"");
         assert!(answer.status == 400 && answer.body.contains(why), "{path}: {answer:?}");
     }

@@ -68,7 +68,7 @@ fn an_invalid_setting_is_refused_with_the_valid_choices() {
     let before = asked(&node, "/config");
     for (key, value, why) in [
         ("max-replicas", "10", "max-replicas = 10: expected a number from 1 to 9"),
-        ("max-replica", "1", "no setting of the cluster; those are max-replicas, location-labels"),
+        ("max-replica", "1", "not a cluster setting; valid settings are max-replicas, location-labels"),
         ("tick-interval", "1s", "raft.tick-interval belongs to each node"),
     ] {
         let (code, _, error) = ctl(&node, &["config", "set", key, value]);
@@ -77,7 +77,7 @@ fn an_invalid_setting_is_refused_with_the_valid_choices() {
     for body in ["", "[]", "{\"key\":\"max-replicas\"}", "{\"key\":\"max-replicas\",\"value\":1}"] {
         let answer = node.request("POST", "/config", body.as_bytes());
         assert!(
-            answer.status == 400 && answer.body.contains("the body is not a key with its value"),
+            answer.status == 400 && answer.body.contains("invalid request body"),
             "{body}: {answer:?}"
         );
     }

@@ -196,7 +196,7 @@ impl Cluster {
         };
         let serving = self.nodes.iter().filter(|node| node.serves()).count();
         ClusterSurvey {
-            needed_reason: self.others(own).any(|(_, node)| !node.serves()).then(String::new),
+            quorum_loss_reason: self.others(own).any(|(_, node)| !node.serves()).then(String::new),
             other_disks: self.others(own).filter(|(_, node)| node.is_started).map(report).collect(),
             is_healthy: serving == 3 && self.nodes.iter().all(|node| node.life.marker().is_none()),
             serves_all_keys: serving >= 2,
@@ -351,7 +351,7 @@ fn a_node_without_peers_keeps_files_that_do_not_open() {
 
 #[test]
 fn files_are_taken_back_only_on_evidence() {
-    crate::planted::fails_only_with(Bug::TakeBackUnchecked, || {
+    crate::planted::fails_only_with(Bug::ReuseQuarantinedFilesUnchecked, || {
         let mut life = DataDirLifecycle::default();
         life.step(Instant::default(), Event::Done, &DataDirStatus::default());
         let version = |run, batch| DataDirVersion { incarnation: Incarnation(run), batch };
@@ -385,7 +385,7 @@ fn the_enumeration_finds_the_reversals_of_the_rules() {
     if !CAN_PLANT {
         return;
     }
-    for bug in [Bug::LeaveWithoutAsking, Bug::ReadErrorIsDamage, Bug::RemoveFilesAfterRecovery] {
+    for bug in [Bug::QuarantineWithoutSafetyCheck, Bug::TreatReadErrorAsCorruption, Bug::RemoveFilesAfterRecovery] {
         plant(Some(bug));
         let result = std::panic::catch_unwind(enumerate);
         plant(None);

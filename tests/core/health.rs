@@ -36,7 +36,7 @@ fn answer(leaderless: Vec<Shard>) -> (StoreInfo, PollResponse) {
         runs_prophet: false,
         store: Some(own),
         unreachable: vec![],
-        certificate_left: None,
+        certificate_expires_in: None,
         ..HealthReport::default()
     };
     (info, PollResponse::Report(Box::new(checkup)))
@@ -82,7 +82,7 @@ fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
 /// An administrator who is not told of the new half takes its next replica away.
 #[test]
 fn trouble_follows_its_keys_over_a_split_between_two_looks() {
-    fails_only_with(Bug::LoseTroubleOnSplit, || {
+    fails_only_with(Bug::HealthCheckMissesSplitShards, || {
         let mut diagnosis = roll_call(vec![shard(1, "", "", 1)]).diagnose();
         diagnosis.merge_repoll([answer(vec![shard(1, "", "m", 2), shard(2, "m", "", 2)])]);
         assert_eq!(diagnosis.health().shards, 2);

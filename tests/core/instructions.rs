@@ -12,7 +12,7 @@ use matrixkv::{
     types::{
         ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId,
     },
-    wire::{DataReply, DataRequest, Found, Op, OpResult, ReadDetail, StoreOrders, Written},
+    wire::{DataReply, DataRequest, Found, Op, OpResult, ReadDetail, StoreHeartbeatResponse, Written},
 };
 
 const SHARD: ShardId = ShardId(7);
@@ -74,12 +74,12 @@ impl Cluster {
         let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST, peers };
         for node in &mut cluster.0 {
             let (create, settings) = (vec![shard.clone()], Box::new(Config::default().cluster));
-            node.inbox.push(Input::StoreOrders(StoreOrders {
+            node.inbox.push(Input::StoreHeartbeatResponse(StoreHeartbeatResponse {
                 stores: vec![],
                 members: vec![],
                 create,
                 recover: vec![],
-                sought_shards: vec![],
+                lost_quorum_shards: vec![],
                 version: ClusterVersion::BUILD,
                 data_dir_version: ClusterVersion::BUILD,
                 settings,

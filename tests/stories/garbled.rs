@@ -7,7 +7,7 @@ use matrixkv::{
     store::Input,
     types::{CallId, Epoch, Incarnation, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
     wire::{
-        Body, DataRequest, HeldView, Op, RaftMessage, Removal, Request, SnapshotChunk, SnapshotId, StoreOrders, encode,
+        Body, DataRequest, PinnedViewId, Op, RaftMessage, Removal, Request, SnapshotChunk, SnapshotId, StoreHeartbeatResponse, encode,
     },
 };
 use matrixkv_story::story::Cluster;
@@ -92,7 +92,7 @@ fn assert_serves(cluster: &mut Cluster) {
 
 /// A request of each kind for both halves of the keys, and strange scans.
 fn requests(cluster: &mut Cluster) -> Vec<Body> {
-    let held = HeldView { store: StoreId(1), incarnation: Incarnation(1), number: 1 };
+    let held = PinnedViewId { store: StoreId(1), incarnation: Incarnation(1), number: 1 };
     let export = |key: &str, view| Op::Export { from: key.to_owned().into(), view, bytes_max: 1, wants_ttls: false };
     let scan = Op::scan;
     let ops = ["a", "x"].into_iter().flat_map(|key| {
@@ -148,9 +148,9 @@ fn create(cluster: &mut Cluster, shards: &[(u64, KeyRange)]) {
     });
     let (create, settings) = (create.collect(), Box::new(Config::default().cluster));
     let (version, data_dir_version) = Default::default();
-    let (stores, members, recover, sought_shards) = Default::default();
-    let orders = StoreOrders { stores, members, create, recover, sought_shards, version, data_dir_version, settings };
-    cluster.input(1, Input::StoreOrders(orders));
+    let (stores, members, recover, lost_quorum_shards) = Default::default();
+    let orders = StoreHeartbeatResponse { stores, members, create, recover, lost_quorum_shards, version, data_dir_version, settings };
+    cluster.input(1, Input::StoreHeartbeatResponse(orders));
 }
 
 #[test]

@@ -79,10 +79,10 @@ impl Host for Node {
 
     fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let size = self.world.config.limits.bodies_bytes_max();
-        let spare = if matches!(pool, Pool::Lists) { size / 4 } else { 0 };
+        let spare = if matches!(pool, Pool::RangeReads) { size / 4 } else { 0 };
         let pool = match pool {
             Pool::Requests => 0,
-            Pool::Responses | Pool::Lists => 1,
+            Pool::Responses | Pool::RangeReads => 1,
             Pool::Events => 2,
         };
         let bytes = bytes.min(size);

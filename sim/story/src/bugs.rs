@@ -102,40 +102,40 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         ),
         // After a split, a later page from the newest state names another end of the shard.
         Bug::ExportFromNewest => (&[Linearizable, Answer], &[Scenario("moves::exports_go_on_while_replicas_move")]),
-        Bug::SkipReadHolds => (&[Transactions, Linearizable], &[Story("a_key_that_is_only_read_is_locked_too")]),
-        Bug::ReadPastHold | Bug::FollowerReadsPastHold | Bug::LookPastHold => {
+        Bug::SkipReadLocks => (&[Transactions, Linearizable], &[Story("a_key_that_is_only_read_is_locked_too")]),
+        Bug::ReadIgnoresLock | Bug::FollowerReadsPastLock | Bug::ReadOnlyTxnIgnoresLocks => {
             (&[Transactions, Linearizable], &[Story("no_read_passes_a_write_that_may_be_committed")])
         }
-        Bug::IgnoreRemovals => (&[Transactions, Linearizable], &[Story("a_key_that_came_and_went_is_changed")]),
-        Bug::DecideWithoutAnchor | Bug::IgnoreFence | Bug::SplitLosesFence => {
+        Bug::MissCreateAndDeleteBetweenReads => (&[Transactions, Linearizable], &[Story("a_key_that_came_and_went_is_changed")]),
+        Bug::CommitWithoutPrimaryLock | Bug::RelockAbortedTxn | Bug::SplitForgetsAbortedTxns => {
             (&[Transactions, Linearizable], &[Story("an_aborted_transaction_does_not_commit")])
         }
-        Bug::AnchorFirst => (&[Transactions, Linearizable], &[Scenario("transactions::readers_reach_one_shard_late")]),
-        Bug::ReleaseUndecided => {
+        Bug::ReleasePrimaryLockFirst => (&[Transactions, Linearizable], &[Scenario("transactions::readers_reach_one_shard_late")]),
+        Bug::UnlockOnUnknownCommit => {
             (&[Transactions, Linearizable], &[Scenario("transactions::leaders_stall_at_their_commits")])
         }
-        Bug::ResentDecisionAborts => {
+        Bug::RetriedCommitReportsAbort => {
             (&[Transactions, Linearizable], &[Scenario("transactions::connections_break_under_decisions")])
         }
         Bug::ScriptTimeOfNode => (&[Answer], &[Scenario("transactions::scripts_get_the_time_of_their_shard")]),
         Bug::OvertakeInPipeline | Bug::PipelineReadsOnce => {
             (&[Linearizable], &[Scenario("transactions::pipelines_keep_their_order_across_shards")])
         }
-        Bug::ReadOnce | Bug::CountLatePause | Bug::CutIgnoresAnchor => {
+        Bug::ReadOnce | Bug::CountLatePause | Bug::ConsistentSnapshotIgnoresPrimaryLock => {
             (&[Transactions], &[Scenario("transactions::readers_reach_one_shard_late")])
         }
-        Bug::CutChangedLog | Bug::CutFromNewest => (&[Transactions], &[Story("a_cut_shows_the_moment_of_its_pause")]),
-        Bug::JoinUnchecked | Bug::CheckIgnoresLocks => {
+        Bug::ConsistentSnapshotWithChangedLog | Bug::ConsistentSnapshotReadsLatest => (&[Transactions], &[Story("a_cut_shows_the_moment_of_its_pause")]),
+        Bug::ScanSkipsPageValidation | Bug::CheckIgnoresLocks => {
             (&[Transactions], &[Scenario("transactions::plain_scans_meet_transactions")])
         }
-        Bug::CutUnconfirmed => (&[Transactions], &[Story("a_deposed_leader_has_no_piece_of_a_cut")]),
+        Bug::ConsistentSnapshotWithoutQuorum => (&[Transactions], &[Story("a_deposed_leader_has_no_piece_of_a_cut")]),
         Bug::ReadDuringInstall => (&[Linearizable, Durable], &[Story("no_read_sees_a_half_installed_snapshot")]),
         Bug::ReadLocallyDuringInstall => (ANY, &[Story("no_local_read_sees_a_half_installed_snapshot")]),
         Bug::ReuseReadContext => (&[Linearizable, Durable], &[Story("a_duplicate_read_index_confirms_no_later_read")]),
         Bug::ApplyTwice => (&[Applied, Linearizable], &[Scenario("machines::crashes_between_data_and_applied_index")]),
         Bug::RetryUnknown => (&[Linearizable], &[Scenario("links::writes_that_time_out_commit_late")]),
         Bug::KeepWrongPeer => (&[Converged], &[Scenario("connections::names_lead_to_the_wrong_nodes")]),
-        Bug::WaitForSlowName => (&[Converged], &[Scenario("connections::the_first_name_server_is_dead")]),
+        Bug::CancelSlowDnsLookup => (&[Converged], &[Scenario("connections::the_first_name_server_is_dead")]),
         Bug::NeverForward => (&[Converged], &[Scenario("connections::one_link_is_cut")]),
         Bug::LoseRevision => {
             (&[Keys, Linearizable], &[Story("versions_go_on_after_a_split"), Explorer, Test("causes.rs")])
@@ -147,18 +147,18 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             &[Ranges, Durable, Linearizable, Election],
             &[Scenario("moves::removed_replicas_are_gone_whatever_they_heard")],
         ),
-        Bug::ObeyUnknown => (&[Ranges, Durable, Linearizable, Election], &[Scenario("prophet::prophet_changes_hands")]),
+        Bug::DestroyIfUnknownToProphet => (&[Ranges, Durable, Linearizable, Election], &[Scenario("prophet::prophet_changes_hands")]),
         Bug::SnapshotIndex => {
             (&[Applied, LogMatching], &[Scenario("snapshots::the_receiver_of_a_snapshot_crashes_at_every_step")])
         }
         Bug::GiveIdTwice => {
             (&[Ranges, Applied, Election, LogMatching, Panic], &[Scenario("prophet::prophet_changes_hands")])
         }
-        Bug::ComeBack => (&[Ranges, Election], &[Scenario("moves::removed_replicas_are_gone_whatever_they_heard")]),
+        Bug::RecreateDestroyedReplica => (&[Ranges, Election], &[Scenario("moves::removed_replicas_are_gone_whatever_they_heard")]),
         Bug::OverlappedDestroy => {
             (&[Applied, Durable, Linearizable, Quarantined], &[Scenario("moves::everything_moves_at_once")])
         }
-        Bug::ObeyStale => (&[Ranges], &[Story("a_stale_order_is_void")]),
+        Bug::ExecuteStaleOperator => (&[Ranges], &[Story("a_stale_order_is_void")]),
         Bug::PhantomVoter => (&[Ranges], &[Scenario("moves::a_learner_dies_before_it_has_caught_up")]),
         Bug::ReadAcrossSplit => (&[Linearizable, Durable], &[Story("a_split_needs_no_election")]),
         Bug::KeepOldRows => (
@@ -167,53 +167,53 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         ),
         Bug::LeakHashOrder | Bug::LeakCounter | Bug::LeakClock => (&[Repeatable], &[Twice]),
         Bug::LingeringLearner => (&[Converged], &[Scenario("moves::a_learner_is_removed_while_it_is_away"), Explorer]),
-        Bug::DownFromSaved => (&[Converged], &[Scenario("prophet::a_long_power_cut_makes_no_store_down")]),
-        Bug::IgnoreGone => (&[Converged], &[Scenario("liveness::a_killed_leader_is_replaced_before_a_time_out")]),
+        Bug::MarkDownFromSavedHeartbeat => (&[Converged], &[Scenario("prophet::a_long_power_cut_makes_no_store_down")]),
+        Bug::SkipFastFailover => (&[Converged], &[Scenario("liveness::a_killed_leader_is_replaced_before_a_time_out")]),
         Bug::KeepLeaderships => (&[Converged], &[Scenario("liveness::a_node_that_stops_hands_over")]),
         Bug::PreviewAlone => (&[Administration], &[Scenario("disasters::the_last_member_has_missed_moves")]),
-        Bug::TakeLivingKeys => (&[Ranges], &[Story("a_recovery_takes_no_keys_of_a_living_shard")]),
-        Bug::BackUpNoLifetimes | Bug::RestoreAsJson => {
+        Bug::RecoverOverLiveShard => (&[Ranges], &[Story("a_recovery_takes_no_keys_of_a_living_shard")]),
+        Bug::BackUpWithoutTtls | Bug::RestoreAsJson => {
             (&[Backup], &[Scenario("backups::a_restored_cluster_equals_its_backup")])
         }
         Bug::RestoreRepeatsVersions => (&[Backup], &[Scenario("backups::a_restored_cluster_equals_its_backup")]),
-        Bug::RestoreIgnoresStamp => (&[Backup], &[Scenario("backups::a_chain_of_increments_restores_exactly")]),
-        Bug::AgePointsByWallClock => {
+        Bug::RestoreIgnoresBackupAge => (&[Backup], &[Scenario("backups::a_chain_of_increments_restores_exactly")]),
+        Bug::AgeRestoredTtlsByWallClock => {
             (&[Backup], &[Scenario("backups::each_point_of_a_continuous_backup_shows_its_cut")])
         }
         Bug::OmitDeletions => (&[Backup], &[Scenario("backups::a_chain_of_increments_restores_exactly")]),
-        Bug::FoundOnSilence | Bug::WriteUnreplicated => {
+        Bug::BootstrapDespiteSilentPeer | Bug::WriteUnreplicated => {
             (&[Administration], &[Scenario("prophet::peers_wait_for_each_other_and_for_replicas")])
         }
-        Bug::IgnoreHold => (&[Versions], &[Scenario("upgrades::a_held_upgrade_waits_for_the_administrator")]),
+        Bug::IgnoreHoldUpgrade => (&[Versions], &[Scenario("upgrades::a_held_upgrade_waits_for_the_administrator")]),
         Bug::PanicOverScan => (&[Panic, Converged], &[Scenario("splits::stale_routes_everywhere")]),
         Bug::InstallSilently => (&[Converged], &[Story("a_long_installation_is_done_once")]),
-        Bug::OutrunFlush => (&[Converged], &[Test("flushes.rs")]),
-        Bug::ForgetSlices | Bug::CheckpointKeepsGarbage => (&[Converged], &[Test("engine_crash/space.rs")]),
-        Bug::CountHeadOfLong => (&[Applied, Quarantined], &[Scenario("flushes::shards_of_long_values_split")]),
+        Bug::SkipWriteThrottling => (&[Converged], &[Test("flushes.rs")]),
+        Bug::ForgetMovedRowsOnRestart | Bug::CheckpointKeepsGarbage => (&[Converged], &[Test("engine_crash/space.rs")]),
+        Bug::CountRowHeaderAsValue => (&[Applied, Quarantined], &[Scenario("flushes::shards_of_long_values_split")]),
         Bug::UseVersionEarly => (&[Versions], &[Scenario("upgrades::nodes_get_a_newer_build_one_after_the_other")]),
         Bug::ForgetUsers => (&[Access, Rights], &[Scenario("prophet::strangers_stay_out")]),
         Bug::AdmitAnyNode => (&[Access], &[Scenario("prophet::nodes_join_around_the_first_user")]),
         Bug::FlushNoRemovals => (LOST_ROWS, &[EngineCrashes, Test("causes.rs")]),
-        Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment => (LOST_ROWS, &[EngineCrashes]),
+        Bug::MarkFlushCompleteEarly | Bug::FlushTooSoon | Bug::ReuseSegment => (LOST_ROWS, &[EngineCrashes]),
         Bug::TrustPageCache => (LOST_ROWS, &[Test("engine_crash/mod.rs")]),
         Bug::AcknowledgeBeforeSync | Bug::CountOwnBeforeSync | Bug::SyncCoversLater => {
             (&[Durable], &[Scenario("crashes::all_nodes_lose_power_at_once")])
         }
-        Bug::AgreeInAnyTerm => (&[Linearizable], &[Story("a_follower_of_a_later_term_confirms_no_read")]),
-        Bug::AskerIsMajority => (&[Linearizable], &[Story("two_of_five_voters_confirm_no_read")]),
+        Bug::ConfirmReadsInAnyTerm => (&[Linearizable], &[Story("a_follower_of_a_later_term_confirms_no_read")]),
+        Bug::AssumeLeaderAndFollowerAreQuorum => (&[Linearizable], &[Story("two_of_five_voters_confirm_no_read")]),
         Bug::ConfirmTooSoon => (&[Linearizable], &[Story("a_new_leader_confirms_no_read_before_its_first_commit")]),
         Bug::ConfirmLaterReads => (&[Linearizable], &[Story("a_late_answer_confirms_no_later_read")]),
-        Bug::PlaceBeforeValue
-        | Bug::CollectReplaced
-        | Bug::QuoteOtherSegment
+        Bug::WritePointerBeforeValueSync
+        | Bug::GcRewritesReplacedValue
+        | Bug::ReferenceOtherWalSegment
         | Bug::ForgetRemoval
-        | Bug::ForgetRuns
-        | Bug::SliceCoversLater
-        | Bug::FreeDeferred
-        | Bug::ReleaseUnderView
+        | Bug::DeleteDeferredRowsEarly
+        | Bug::EarlierFlushCoversLaterRow
+        | Bug::FreeExtentOfDeferredRows
+        | Bug::FreeExtentUnderOpenReadView
         | Bug::RewriteWithoutFlushes => (LOST_VALUES, &[EngineCrashes]),
-        Bug::NewAfterStart => (LOST_VALUES, &[Test("engine_crash/mod.rs")]),
-        Bug::DeferForLong => (LOST_VALUES, &[Test("engine_crash/space.rs")]),
+        Bug::AssumeRowAbsentAfterRestart => (LOST_VALUES, &[Test("engine_crash/mod.rs")]),
+        Bug::DeferRowsDespitePinnedExtents => (LOST_VALUES, &[Test("engine_crash/space.rs")]),
 
         // A power cut loses writes that were not synced: acknowledged entries, votes, or a log behind its own data.
         Bug::SkipSync => (
@@ -222,19 +222,19 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         ),
 
         // The workload `commands` has transactions too, and judges each of their keys as a register.
-        Bug::WriteOverHold | Bug::RunOverHold => {
+        Bug::WriteOverLock | Bug::TxnIgnoresOtherLocks => {
             (&[Transactions, Keys, Linearizable], &[Story("a_locked_key_is_written_only_by_its_transaction")])
         }
-        Bug::ExpireHeld => (&[Transactions, Keys, Linearizable], &[Story("a_locked_key_does_not_expire")]),
-        Bug::SettleAnyVersion => {
+        Bug::ExpireLockedKey => (&[Transactions, Keys, Linearizable], &[Story("a_locked_key_does_not_expire")]),
+        Bug::ApplyWriteOverAnyLockVersion => {
             (&[Transactions, Keys, Linearizable], &[Story("late_copies_of_a_transaction_write_nothing")])
         }
 
         // A calm cluster refuses a transaction, or keeps a key locked.
-        Bug::SecondTryNoWait | Bug::HoldOutOfOrder | Bug::ResolveWorking => {
+        Bug::SecondTryNoWait | Bug::LockOutOfOrder | Bug::AbortActiveTxn => {
             (&[Converged], &[Scenario("transactions::hot_keys_over_slow_links")])
         }
-        Bug::MissOldHolds => (&[Converged], &[Story("a_new_leader_reports_the_locks_of_an_old_one")]),
+        Bug::MissLocksOfEarlierLeaders => (&[Converged], &[Story("a_new_leader_reports_the_locks_of_an_old_one")]),
 
         // Two leaders of one term commit different entries at one index.
         Bug::ForgetVote => (
@@ -253,17 +253,17 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         }
 
         // A conditional write replaces a value that does not match its condition.
-        Bug::JudgeTooSoon => (&[Linearizable], &[Scenario("workloads::clients_race_to_replace_the_same_value")]),
+        Bug::CheckConditionBeforeProposal => (&[Linearizable], &[Scenario("workloads::clients_race_to_replace_the_same_value")]),
 
         // Values go before their TTL is over.
-        Bug::OwnTime => (&[Keys, Linearizable, Durable], &[Story("a_new_leader_goes_on_with_the_time_of_the_shard")]),
+        Bug::UseNodeClockForTtls => (&[Keys, Linearizable, Durable], &[Story("a_new_leader_goes_on_with_the_time_of_the_shard")]),
         Bug::TrustFastestWallClock => (&[Keys], &[Scenario("workloads::ttls_and_retries_outlast_a_stop")]),
         Bug::ExpireNewer => (&[Keys, Linearizable, Durable], &[Story("a_key_goes_when_its_time_is_over")]),
 
         // Values outlive their TTL, or a retry is applied again.
-        Bug::IgnoreStops | Bug::OutageAgesIds => (&[Keys], &[Scenario("workloads::ttls_and_retries_outlast_a_stop")]),
-        Bug::IgnoreStalls => (&[Keys], &[Scenario("workloads::ttls_run_while_nodes_are_frozen")]),
-        Bug::IgnoreWaits => (
+        Bug::TtlsIgnoreDowntime | Bug::OutageExpiresWriteIds => (&[Keys], &[Scenario("workloads::ttls_and_retries_outlast_a_stop")]),
+        Bug::TtlsIgnoreProcessPauses => (&[Keys], &[Scenario("workloads::ttls_run_while_nodes_are_frozen")]),
+        Bug::TtlsIgnoreQueueTime => (
             &[Keys],
             &[
                 Story("a_wait_does_not_move_the_named_end_of_a_ttl"),
@@ -288,7 +288,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         }
 
         // A replica's data are behind its applied index, and it goes on from there.
-        Bug::AppliedAhead => {
+        Bug::PersistAppliedIndexEarly => {
             (&[Applied, Linearizable, Durable], &[Story("a_restart_applies_the_entries_that_were_committed")])
         }
 
@@ -299,28 +299,28 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         ),
 
         // Two clusters under the same names: both elect, and each serves its own data.
-        Bug::FoundTwice => (
+        Bug::BootstrapTwice => (
             &[Ranges, Linearizable, Durable, Election, LogMatching, Applied],
             &[Scenario("crashes::the_first_prophet_node_returns_empty")],
         ),
 
         // The copy lacks writes and votes that others count on.
-        Bug::TrustCopies => (
+        Bug::AdmitStaleDataDir => (
             &[Ranges, Durable, Linearizable, Election, LogMatching, Applied, Quarantined],
             &[Scenario("machines::a_node_returns_with_an_old_copy")],
         ),
 
         Bug::RoundSavedVersions => (&[Durable, LogMatching, Stopped], &[Plan("copy-in-a-quiet-cluster.toml")]),
-        Bug::IgnoreForkedLog => (&[Durable, Linearizable], &[Plan("newest-snapshot-starts-last.toml")]),
-        Bug::RestoreAbsorberFirst => {
+        Bug::IgnoreDivergedLog => (&[Durable, Linearizable], &[Plan("newest-snapshot-starts-last.toml")]),
+        Bug::RestoreDestroysMergedReplica => {
             (ANY, &[Core("the_last_log_of_a_merged_shard_outlasts_the_shard_that_absorbed_it")])
         }
         Bug::RestoreOneReplica => (&[Converged], &[Core("restored_shards_regain_their_replicas_on_full_disks")]),
-        Bug::RemoveUnprovenKeys => (ANY, &[Story("a_removed_replica_keeps_the_keys_that_it_never_split_off")]),
-        Bug::IgnoreFollowerBehind => (ANY, &[Story("a_follower_that_has_missed_a_split_reports_its_rows")]),
-        Bug::SweepSkippedHalf => (ANY, &[Story("a_skipped_split_keeps_the_last_copy")]),
-        Bug::AdmitUnproven => (ANY, &[Plan("old-copy-starts-first.toml")]),
-        Bug::ListenToGivenUp => (ANY, &[Plan("given-up-nodes-start-first.toml")]),
+        Bug::DeleteRowsOfMissedSplit => (ANY, &[Story("a_removed_replica_keeps_the_keys_that_it_never_split_off")]),
+        Bug::RecoveryIgnoresLaggingFollower => (ANY, &[Story("a_follower_that_has_missed_a_split_reports_its_rows")]),
+        Bug::DeleteRowsOfSkippedSplit => (ANY, &[Story("a_skipped_split_keeps_the_last_copy")]),
+        Bug::AdmitPeerWithoutHandshake => (ANY, &[Plan("old-copy-starts-first.toml")]),
+        Bug::AcceptRemovedStore => (ANY, &[Plan("given-up-nodes-start-first.toml")]),
 
         // A vote and a log that a majority counted on are gone.
         Bug::ReviveMember => (
@@ -330,17 +330,17 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
 
         // Chosen without reading the code of the checks: whichever notices one of these counts.
         Bug::ForgetSnapshotTerm => (ANY, &[Story("a_new_replica_starts_from_a_snapshot")]),
-        Bug::AskTooSoon => (ANY, &[Story("a_new_leader_confirms_no_read_before_its_first_commit")]),
+        Bug::ReadIndexBeforeFirstCommit => (ANY, &[Story("a_new_leader_confirms_no_read_before_its_first_commit")]),
         Bug::CountSplitKey => (ANY, &[Explorer]),
         Bug::EndAtEmptyPage => (ANY, &[Scenario("splits::stale_routes_everywhere")]),
-        Bug::KeepReservation => (ANY, &[Story("keys_of_an_abandoned_snapshot_are_free")]),
+        Bug::KeepRangeOfAbortedSnapshot => (ANY, &[Story("keys_of_an_abandoned_snapshot_are_free")]),
         Bug::NeverRepair => (NOT_COPING, &[Scenario("damage::values_are_damaged_on_all_nodes")]),
-        Bug::LeaveWithoutAsking => {
+        Bug::QuarantineWithoutSafetyCheck => {
             (&[Service, Recovery, Durable, Converged], &[Scenario("damage::files_are_damaged_on_two_nodes")])
         }
         Bug::KeepHalfAnEntry => (ANY, &[Scenario("damage::entries_of_many_commands_meet_damaged_values")]),
         Bug::IgnoreSlowStores => (NOT_COPING, &[Scenario("lasting::leaders_leave_a_distant_node")]),
-        Bug::EndLateReads => {
+        Bug::AbandonSlowReadOnRetry => {
             (NOT_COPING, &[Scenario("lasting::a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader")])
         }
         Bug::AdmitAll => (NOT_COPING, &[Scenario("lasting::greedy_scans_starve_no_small_write")]),
@@ -348,8 +348,8 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::CheckSpaceOnce => (ANY, &[Scenario("machines::disks_are_full")]),
         Bug::ReplayEmptyAsRemoved => (ANY, &[EngineCrashes]),
         Bug::RefreshForEver => (ANY, &[Scenario("prophet::the_orders_of_an_old_prophet_come_late")]),
-        Bug::WeighTheGone => (ANY, &[Scenario("moves::everything_moves_at_once")]),
-        Bug::CountRefused => (ANY, &[Scenario("machines::ten_times_the_clients_on_slow_disks")]),
+        Bug::CountLoadOfRemovedReplica => (ANY, &[Scenario("moves::everything_moves_at_once")]),
+        Bug::LeakRejectedRequestCount => (ANY, &[Scenario("machines::ten_times_the_clients_on_slow_disks")]),
 
         // A shard that has lost keys, or has them twice, is wrong for every workload.
         Bug::FreezeAnyRows => (ANY, &[Story("a_write_before_the_freeze_calls_off_the_merge")]),
@@ -357,39 +357,39 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         | Bug::FrozenReads
         | Bug::MergeLowVersion
         | Bug::MergeLosesRevision
-        | Bug::MergeLosesFence
+        | Bug::MergeForgetsAbortedTxns
         | Bug::MergeKeepsExpiries
-        | Bug::AbsorbWithoutTime
-        | Bug::AbsorbOverOwners
-        | Bug::LeaveOldOwners => (ANY, &[Story("a_merge_loses_nothing_of_either_shard")]),
-        Bug::FrozenAbsorbs => (ANY, &[Story("a_frozen_shard_absorbs_nothing")]),
-        Bug::IgnoreNext | Bug::SplitKeepsNext | Bug::MergeKeepsNext => {
+        | Bug::MergeUsesStaleClock
+        | Bug::MergeOverLiveReplica
+        | Bug::MergeWaitsForStaleReplicas => (ANY, &[Story("a_merge_loses_nothing_of_either_shard")]),
+        Bug::FrozenShardAbsorbsNeighbour => (ANY, &[Story("a_frozen_shard_absorbs_nothing")]),
+        Bug::RepeatMergeAfterSplit | Bug::SplitKeepsOldNeighbour | Bug::MergeKeepsOldNeighbour => {
             (ANY, &[Story("a_late_copy_of_a_merged_shard_changes_nothing")])
         }
-        Bug::EvictNewer => (ANY, &[Story("a_late_merge_destroys_no_newer_shard")]),
-        Bug::VoidAbsorbEvicts => (ANY, &[Story("a_second_copy_of_a_merge_destroys_nothing")]),
-        Bug::SplitWhileGrown | Bug::ConfirmByMajority | Bug::ConfirmAnyVersion => {
+        Bug::MergeDestroysNewerReplica => (ANY, &[Story("a_late_merge_destroys_no_newer_shard")]),
+        Bug::NoOpMergeDestroysReplicas => (ANY, &[Story("a_second_copy_of_a_merge_destroys_nothing")]),
+        Bug::SplitBeforeMergeIsConfirmed | Bug::ConfirmMergeByMajority | Bug::ReuseMergeConfirmation => {
             (ANY, &[Story("no_split_until_all_members_have_merged")])
         }
         Bug::MergePinned => (ANY, &[Prophet("idle_neighbours_are_merged_in_pairs_and_first_boundaries_stay")]),
         Bug::MergeBusy => (ANY, &[Prophet("a_busy_shard_is_split_and_not_merged_while_the_load_lasts")]),
-        Bug::DropOverlapped | Bug::DropAnyVersion | Bug::ForgetDropped => {
+        Bug::ForgetOverlappedShards | Bug::ForgetShardInsideOlderShard | Bug::SkipMergedShardRemoval => {
             (ANY, &[Prophet("a_shard_is_dropped_when_a_newer_one_has_its_first_key")])
         }
-        Bug::DeleteHeld => (ANY, &[Story("the_deletion_of_a_range_ends_before_a_locked_key")]),
-        Bug::ReadDeleted | Bug::WriteOverDeleted | Bug::SweepNewer => {
+        Bug::RangeDeleteIgnoresLock => (ANY, &[Story("the_deletion_of_a_range_ends_before_a_locked_key")]),
+        Bug::ReadDeleted | Bug::WriteOverDeleted | Bug::RangeDeleteRemovesNewerValues => {
             (ANY, &[Story("a_deleted_range_is_gone_before_it_is_swept")])
         }
-        Bug::SplitLosesDeleted => (ANY, &[Story("a_split_divides_a_deleted_range")]),
-        Bug::OpenWithoutFloor | Bug::SnapshotKeepsFloor | Bug::TrimKeepsFloor => {
+        Bug::SplitLosesRangeTombstones => (ANY, &[Story("a_split_divides_a_deleted_range")]),
+        Bug::TrustEmptyWatchHistory | Bug::SnapshotKeepsWatchHistory | Bug::TrustTrimmedWatchHistory => {
             (ANY, &[Story("a_history_that_is_gone_is_not_passed_over")])
         }
-        Bug::SplitLosesHistory | Bug::PollBeyondRange | Bug::ListAhead | Bug::SilentExpiry => {
+        Bug::SplitLosesHistory | Bug::ServeWatchBeyondRange | Bug::WatchListingReportsLaterRevision | Bug::SilentExpiry => {
             (ANY, &[Story("a_watch_hears_each_change_once")])
         }
-        Bug::MergeWithoutFloor | Bug::MergeRaisesFloors => (ANY, &[Story("a_watch_goes_on_over_a_merge")]),
-        Bug::SpanGoesBack => (ANY, &[Scenario("watches::watchers_are_ahead_of_their_nodes")]),
-        Bug::TakeAnyAnswer | Bug::SkipForgotten => (ANY, &[Scenario("watches::watchers_learn_of_lost_history")]),
+        Bug::TrustWatchHistoryAfterMerge | Bug::MergeDiscardsWatchHistory => (ANY, &[Story("a_watch_goes_on_over_a_merge")]),
+        Bug::WatchRevisionGoesBack => (ANY, &[Scenario("watches::watchers_are_ahead_of_their_nodes")]),
+        Bug::WatchAcceptsOldChanges | Bug::WatchSkipsCompactedChanges => (ANY, &[Scenario("watches::watchers_learn_of_lost_history")]),
         Bug::KeepStreamWithoutRights => (ANY, &[Scenario("watches::a_watch_ends_with_the_rights_of_its_user")]),
 
         Bug::RestoreWithoutSession => (ANY, &[Processes("late_writes::no_write_of_a_restore_arrives_late")]),
@@ -401,10 +401,10 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             ],
         ),
         Bug::RemoveNeededStore => (ANY, &[Prophet("no_store_is_removed_while_a_shard_has_no_known_leader")]),
-        Bug::RefillEndsDrain => (ANY, &[Prophet("a_drain_outlasts_a_refill")]),
+        Bug::ReplacementStoreEndsDrain => (ANY, &[Prophet("a_drain_outlasts_a_refill")]),
         Bug::WitnessServesReads => (ANY, &[Story("a_witness_serves_no_read")]),
-        Bug::TalkToCopies => (ANY, &[Processes("drills::copies_and_their_originals_are_two_clusters")]),
-        Bug::TakeBackUnchecked => (
+        Bug::CopyContactsOriginalCluster => (ANY, &[Processes("drills::copies_and_their_originals_are_two_clusters")]),
+        Bug::ReuseQuarantinedFilesUnchecked => (
             ANY,
             &[
                 Core("files_are_taken_back_only_on_evidence"),
@@ -414,7 +414,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::RemoveFilesAfterRecovery => {
             (ANY, &[Processes("aside::files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it")])
         }
-        Bug::ReadErrorIsDamage => (
+        Bug::TreatReadErrorAsCorruption => (
             NOT_COPING,
             &[
                 Processes("read_errors::read_errors_at_a_start_cost_no_files_that_the_cluster_needs"),
@@ -422,14 +422,14 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
                 Scenario("damage::read_errors_meet_the_starts_of_all_nodes"),
             ],
         ),
-        Bug::KeepDamageMark => (
+        Bug::KeepCorruptionMarker => (
             &[Stopped, Recovery],
             &[
                 Processes("read_errors::one_read_error_on_each_running_node_leaves_no_mark"),
                 Scenario("damage::read_errors_meet_all_running_nodes"),
             ],
         ),
-        Bug::VerifyPassesDamage => (ANY, &[Core("a_wrong_block_counts_until_its_file_is_rewritten")]),
+        Bug::ScrubReportsFalseRepair => (ANY, &[Core("a_wrong_block_counts_until_its_file_is_rewritten")]),
 
         // Regressions: each takes back the fix of a fault that lost data or service.
         Bug::AnnounceUnsavedChange => (ANY, &[Story("a_leader_does_not_forget_a_removal_that_it_announced")]),
@@ -442,71 +442,71 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::MissCopyInLog => (ANY, &[Story("a_value_is_found_in_entries_that_are_not_applied")]),
         Bug::SnapshotTakesLastSpace => (ANY, &[Story("a_full_follower_keeps_its_last_space_for_an_empty_snapshot")]),
         Bug::SnapshotLeavesOneFlush => (ANY, &[Story("a_full_follower_keeps_more_than_the_space_of_a_flush")]),
-        Bug::OverrateFlush => (
+        Bug::OverestimateFlushSpace => (
             ANY,
             &[
                 Story("a_full_follower_keeps_its_last_space_for_an_empty_snapshot"),
                 Core("a_disk_that_a_flush_has_left_almost_full_is_freed"),
             ],
         ),
-        Bug::CollectIntoLastSpace => (ANY, &[Core("no_value_is_copied_into_the_last_space")]),
+        Bug::GcUsesLastSpace => (ANY, &[Core("no_value_is_copied_into_the_last_space")]),
         Bug::TrustUntriedLink => (ANY, &[Story("a_new_neighbour_is_not_heard_before_its_first_message")]),
-        Bug::LoseTroubleOnSplit => (ANY, &[Core("trouble_follows_its_keys_over_a_split_between_two_looks")]),
-        Bug::RefuseUnconfirmed => (ANY, &[Prophet("a_deposed_leader_refuses_no_store")]),
+        Bug::HealthCheckMissesSplitShards => (ANY, &[Core("trouble_follows_its_keys_over_a_split_between_two_looks")]),
+        Bug::RejectStoreWithoutQuorum => (ANY, &[Prophet("a_deposed_leader_refuses_no_store")]),
         Bug::IgnoreUnknownMember => (ANY, &[Prophet("a_member_without_data_answers_a_leader_that_joined_after_it")]),
-        Bug::HandBackAtOnce => (ANY, &[Prophet("an_avoided_leader_does_not_hand_back_before_a_removal")]),
+        Bug::TransferProphetLeaderAtOnce => (ANY, &[Prophet("an_avoided_leader_does_not_hand_back_before_a_removal")]),
         Bug::PromoteOnRemovedStore => (ANY, &[Prophet("a_learner_on_a_store_that_was_removed_meanwhile_gets_no_vote")]),
-        Bug::RemoveSoundVoter => (ANY, &[Prophet("a_move_removes_no_sound_voter_beside_a_lost_one")]),
-        Bug::CountUnheardVoter => (ANY, &[Prophet("a_voter_whose_store_is_silent_counts_for_no_majority")]),
+        Bug::RemoveHealthyVoter => (ANY, &[Prophet("a_move_removes_no_sound_voter_beside_a_lost_one")]),
+        Bug::CountSilentVoterAsLive => (ANY, &[Prophet("a_voter_whose_store_is_silent_counts_for_no_majority")]),
         Bug::WaitForSilentReplica => (ANY, &[Prophet("an_operator_ends_when_its_new_replica_is_silent")]),
         Bug::WaitForSilentStore => (ANY, &[Prophet("an_operator_ends_when_the_store_of_its_learner_is_silent")]),
         Bug::FixedRegistrationTimeout => (ANY, &[Plan("distant-zones.toml")]),
-        Bug::AskNoAddresses => (ANY, &[Plan("voter-that-prophet-never-announced.toml")]),
+        Bug::NeverRequestAddresses => (ANY, &[Plan("voter-that-prophet-never-announced.toml")]),
         Bug::SaveAddressesLate => (ANY, &[Plan("copy-from-just-after-the-others-joined.toml")]),
         Bug::AddWithoutAddress => (ANY, &[Test("addresses.rs")]),
         Bug::KeepUnfinishedRows => (ANY, &[Story("a_new_replica_writes_its_rows_once")]),
-        Bug::NumberPartsByEnd => (ANY, &[Plan("batches-across-shards.toml")]),
+        Bug::NumberResponsesByCompletion => (ANY, &[Plan("batches-across-shards.toml")]),
         Bug::RemoveMemberEarly => (ANY, &[Plan("member-removed-before-the-first-write.toml")]),
         Bug::ProposeCommandTwice => (ANY, &[Plan("doubled-command.toml")]),
         Bug::RepeatUnknownCommand => (ANY, &[Plan("drain-that-came-back.toml")]),
-        Bug::RefillNeedsStore => (ANY, &[Scenario("damage::a_node_whose_store_cannot_open_is_refilled")]),
-        Bug::MissCopyBehindDamage => (ANY, &[Plan("last-copy-behind-a-damaged-page.toml")]),
-        Bug::KeepLoneRoute => (ANY, &[Plan("first-node-dies-with-the-only-known-replica.toml")]),
+        Bug::QuarantineNeedsOpenStore => (ANY, &[Scenario("damage::a_node_whose_store_cannot_open_is_refilled")]),
+        Bug::MissCopyBehindCorruptPage => (ANY, &[Plan("last-copy-behind-a-damaged-page.toml")]),
+        Bug::KeepRouteToSilentReplica => (ANY, &[Plan("first-node-dies-with-the-only-known-replica.toml")]),
         Bug::ForgetListingLeader => (ANY, &[Seeds]),
         Bug::ScrubSkipsLastShard => (ANY, &[Scenario("damage::the_slow_scrub_finds_what_no_request_reads")]),
         Bug::LoseValueOnSilence => (ANY, &[Scenario("damage::the_last_copy_of_a_value_is_kept")]),
         Bug::LoseValueOfLaggard => (ANY, &[Scenario("damage::a_value_waits_for_a_replica_that_is_behind")]),
-        Bug::LeaveWithoutGoodbye => (ANY, &[Processes("stops::a_write_that_meets_a_stop_is_done")]),
-        Bug::ReadyBeforeRefill => {
+        Bug::CloseConnectionsWithWritesInFlight => (ANY, &[Processes("stops::a_write_that_meets_a_stop_is_done")]),
+        Bug::ReadyBeforeReplicasAreRebuilt => {
             (ANY, &[Processes("rejoining::an_empty_node_is_strictly_ready_only_with_its_replicas")])
         }
         Bug::ForgetResults => (&[Answer], &[Scenario("workloads::locks_and_counters_through_all_faults")]),
-        Bug::OverstayLock => (&[Linearizable], &[Scenario("workloads::locks_and_counters_through_all_faults")]),
-        Bug::LockFromAnswer => (ANY, &[Processes("locks::a_holder_with_late_answers_gives_up_before_its_successor")]),
-        Bug::SweepNeedsValue => (ANY, &[Core("a_damaged_value_of_a_locked_row_is_swept")]),
-        Bug::EtcdCommitOnAnyHead => {
+        Bug::HoldLockPastTtl => (&[Linearizable], &[Scenario("workloads::locks_and_counters_through_all_faults")]),
+        Bug::LockTtlFromResponse => (ANY, &[Processes("locks::a_holder_with_late_answers_gives_up_before_its_successor")]),
+        Bug::CleanupFailsOnCorruptValue => (ANY, &[Core("a_damaged_value_of_a_locked_row_is_swept")]),
+        Bug::EtcdCommitWithoutConflictCheck => {
             (&[Transactions, Watch, Keys, Answer], &[Scenario("etcd::commits_of_replaced_sequencers_come_late")])
         }
         Bug::EtcdReadWithoutLog => (&[Transactions], &[Scenario("etcd::sequencers_change")]),
         Bug::EtcdProgressEarly => (&[Watch], &[Scenario("etcd::a_user_has_tiny_limits_and_a_short_history")]),
         Bug::EtcdExpireAtTakeover => (&[Keys], &[Scenario("etcd::sequencers_change")]),
         Bug::EtcdConfirmAfterTakeover => (&[Keys], &[EtcdLayer]),
-        Bug::ReserveWithoutLock => (&[Durable], &[Scenario("etcd::plain_writes_race_with_the_reservation")]),
+        Bug::ReserveEtcdRangeWithoutLock => (&[Durable], &[Scenario("etcd::plain_writes_race_with_the_reservation")]),
 
         // Their author had not read the simulator.
         Bug::VoteWithoutSync
         | Bug::JoinReadIndex
-        | Bug::StayAbsent
+        | Bug::StayUnreachableWhenQuiesced
         | Bug::CountChangesTwice
-        | Bug::ClearAgain
+        | Bug::ClearSnapshotRowsTwice
         | Bug::LeaveHardState
-        | Bug::ResumeWithLastMark
-        | Bug::ForgetUnsureTry
+        | Bug::ResumedFlushCoversWholeWal
+        | Bug::ForgetUnknownAttempt
         | Bug::ScanPastEnd
         | Bug::ReuseVersions
-        | Bug::WalkTooSoon
+        | Bug::ScanTtlsBeforeOwnTerm
         | Bug::ResumeLostExport
-        | Bug::KeepLogin
-        | Bug::IgnorePromise => (ANY, &[Seeds]),
+        | Bug::KeepPermissionsFromLogin
+        | Bug::IgnoreReportedHeartbeatInterval => (ANY, &[Seeds]),
     }
 }

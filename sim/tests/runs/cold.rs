@@ -13,8 +13,8 @@ use matrixkv::{
         StoreId,
     },
     wire::{
-        DataReply, DataRequest, Edit, Op, OpResult, RangeOp, Refusal, RefusalCause, Removal, ScanDetail, ServedKeys,
-        StoreOrders, Ttl, Write,
+        DataReply, DataRequest, Edit, Op, OpResult, RangeOp, Refusal, RefusalCause, Removal, ScanDetail, OrphanedKeysServed,
+        StoreHeartbeatResponse, Ttl, Write,
     },
 };
 use matrixkv_sim::{
@@ -91,12 +91,12 @@ impl Node {
         let peers = (1..=voters).map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
         let peers = peers.collect();
         let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST, peers };
-        node.settle([Input::StoreOrders(StoreOrders {
+        node.settle([Input::StoreHeartbeatResponse(StoreHeartbeatResponse {
             stores: vec![],
             members: vec![],
             create: if incarnation == 1 { vec![shard] } else { vec![] },
             recover: vec![],
-            sought_shards: vec![],
+            lost_quorum_shards: vec![],
             version: ClusterVersion::BUILD,
             data_dir_version: ClusterVersion::BUILD,
             settings: Box::new(Config::default().cluster),
@@ -232,7 +232,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
                     bytes_max: u32::MAX,
                     detail: ScanDetail::Values,
                     order: Order::Descending,
-                    is_part: false,
+                    is_verifiable: false,
                 };
                 let [OpResult::Rows { rows, next }] = &node.ask([op])[..] else { panic!("no page") };
                 keys.extend(rows.iter().map(|(key, _)| key.clone()));
@@ -249,7 +249,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
         bytes_max: u32::MAX,
         detail: ScanDetail::Values,
         order: Order::Descending,
-        is_part: false,
+        is_verifiable: false,
     }]);
     let scanned = rows_scanned() - before;
     assert!((10..40).contains(&scanned), "the last ten keys have cost {scanned} rows");
@@ -262,7 +262,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
     assert_eq!(node.store.find_stats_mismatches(&node.engine.view()).unwrap(), []);
     node.judge("the removal of a replica", 5, |node| {
         node.settle([Input::RemovedByProphet(Removal { shard: SHARD, replica: ReplicaId(1), epoch: Epoch::MERGED })]);
-        node.settle([Input::OrphansServed(vec![ServedKeys { replica: ReplicaId(1), range: KeyRange::all() }])]);
+        node.settle([Input::OrphansServed(vec![OrphanedKeysServed { replica: ReplicaId(1), range: KeyRange::all() }])]);
     });
     assert!(node.rows() < KEYS as usize / 10);
 }

@@ -23,7 +23,7 @@ pub fn shards_of_long_values_split() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn writes_slow_down_to_the_speed_of_the_flush() {
-    let [overtaken, planted] = [None, Some(Bug::OutrunFlush)].map(|bug| {
+    let [overtaken, planted] = [None, Some(Bug::SkipWriteThrottling)].map(|bug| {
         let knobs =
             Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 3, shard_capacity: 64 << 20, ..eager(busy(62)) };
         let knobs =
@@ -56,7 +56,7 @@ fn a_follower_slows_down_to_the_speed_of_its_flush() {
         report.counters.reaches("a commit overtakes a flush, since both segments are full").times
     };
     let [overtaken, planted] =
-        [None, Some(Bug::OutrunFlush)].map(|bug| (62..66).map(|seed| overtaken_in(seed, bug)).sum::<u64>());
+        [None, Some(Bug::SkipWriteThrottling)].map(|bug| (62..66).map(|seed| overtaken_in(seed, bug)).sum::<u64>());
     println!("{overtaken} flushes are overtaken, and {planted} with the bug");
     assert!(planted >= 10 && overtaken < planted / 2);
 }

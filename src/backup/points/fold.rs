@@ -98,7 +98,7 @@ impl Fold {
         self.time = Some(point.time);
         self.stamp = None;
         read_point(storage, point, Some(first_piece), |item| {
-            planted!(AgePointsByWallClock if matches!(item, Item::Elapsed(_)), return Ok(()));
+            planted!(AgeRestoredTtlsByWallClock if matches!(item, Item::Elapsed(_)), return Ok(()));
             match item {
                 Item::Position(_) => {}
                 Item::Stamp(stamp) => self.stamp = Some(stamp),

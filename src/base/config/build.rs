@@ -36,7 +36,7 @@ pub(super) fn build(settings: &Settings) -> Config {
 
     if !settings.is_set("limits.cut-pause-max") {
         limits.cut_pause_max = Duration::from_millis(50);
-        limits.cut_pause_grows = true;
+        limits.is_write_pause_adaptive = true;
     }
     if !settings.is_set("limits.body-bytes-max") {
         limits.body_bytes_max = limits.value_bytes_max + limits.key_bytes_max + BODY_OVERHEAD_BYTES;

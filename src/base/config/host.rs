@@ -35,10 +35,10 @@ pub(super) const ALL_INTERFACES: &str = "[::]";
 #[derive(Clone, Copy, Default)]
 pub(super) struct StartContext {
     /// Whether the node starts without a configuration file.
-    pub lacks_file: bool,
+    pub has_no_config_file: bool,
     /// Whether the configuration file sets at least one key and caused no warning. Only then does a file without a role
     /// default to a single-node cluster: an empty file or a misspelled role must not bootstrap a cluster.
-    pub has_clean_file: bool,
+    pub has_warning_free_config_file: bool,
     /// Whether the node runs in MatrixKV's container image.
     pub is_in_image: bool,
 }
@@ -64,15 +64,15 @@ fn has_cluster_keys(settings: &Settings) -> bool {
 /// `host` nor `peers`, is left unchanged.
 pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
     let has_hosts = settings.is_set("host") || settings.is_set("peers");
-    let has_only_defaults = start.lacks_file && !has_cluster_keys(settings);
-    start.lacks_file |= start.has_clean_file && !has_hosts && !has_cluster_keys(settings);
-    if start.is_in_image && start.lacks_file {
+    let has_only_defaults = start.has_no_config_file && !has_cluster_keys(settings);
+    start.has_no_config_file |= start.has_warning_free_config_file && !has_hosts && !has_cluster_keys(settings);
+    if start.is_in_image && start.has_no_config_file {
         settings.set_if_absent("dir-data", Setting::Text(IMAGE_DATA_DIR.into()), Origin::Derived("the image"));
     }
     normalize(settings);
     let peers = settings.list("peers");
     let is_host_explicit = settings.is_set("host");
-    if !is_host_explicit && peers.is_empty() && (!start.lacks_file || has_role(settings)) {
+    if !is_host_explicit && peers.is_empty() && (!start.has_no_config_file || has_role(settings)) {
         return;
     }
     let host = find_host(settings, &peers);

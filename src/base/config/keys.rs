@@ -159,10 +159,10 @@ configuration! {
         /// The default of `--addr`, derived from `host`.
         http_address: Option<String>;
         /// The reason why `dir_data` is not on persistent storage, if that was detected at startup. No key sets this.
-        volatile_data: Option<&'static str>;
+        volatile_data_reason: Option<&'static str>;
         /// A warning about a likely mistake in the node's addresses, found at startup by comparing them with the
         /// machine's own names. No configuration key sets this.
-        address_doubt: Option<String>;
+        address_mistake_warning: Option<String>;
         /// Whether this node, if it starts with a new data directory, serves no keys until the cluster is replicated.
         /// True if the node's role is configured explicitly instead of through `peers`, and other machines can reach
         /// it.
@@ -436,7 +436,7 @@ configuration! {
     }
     derived {
         /// Whether `cut-pause-max` is unset, in which case a slow cluster may pause writes for longer.
-        cut_pause_grows: bool;
+        is_write_pause_adaptive: bool;
     }
 }
 

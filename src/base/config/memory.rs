@@ -93,7 +93,7 @@ impl Limits {
     /// Returns how long writes may be paused at most while a consistent snapshot is taken. This is `cut-pause-max` if
     /// that key is set. Otherwise it is one second, which a slow cluster may need.
     pub fn longest_write_pause(&self) -> Duration {
-        if self.cut_pause_grows { Duration::from_secs(1) } else { self.cut_pause_max }
+        if self.is_write_pause_adaptive { Duration::from_secs(1) } else { self.cut_pause_max }
     }
 
     /// Returns the budget in bytes for the messages in the store's inbox. Prophet's inbox gets an equal budget.

@@ -69,8 +69,8 @@ impl Sources {
         if file.is_none() && !is_in_image && !has_node_keys && !host::has_role(&settings) {
             return Err(ConfigError::Missing { file: DEFAULT_FILE.into() });
         }
-        let has_clean_file = warnings.is_empty() && KEYS.iter().any(|key| file_settings.is_set(key.path));
-        let start = StartContext { lacks_file: file.is_none(), has_clean_file, is_in_image };
+        let has_warning_free_config_file = warnings.is_empty() && KEYS.iter().any(|key| file_settings.is_set(key.path));
+        let start = StartContext { has_no_config_file: file.is_none(), has_warning_free_config_file, is_in_image };
         host::derive_keys(&mut settings, start);
         let (mut config, mut warnings) = Config::from_settings(&settings, warnings, &name)?;
         warnings.extend(config.expand_paths(&name));

@@ -24,9 +24,9 @@ bugs! {
     /// A shard does not store a transaction's result, so it cannot replay it to a retry.
     ForgetResults = "forget-results",
     /// The Rust client measures a lock's TTL from the response instead of from the first attempt.
-    LockFromAnswer = "lock-from-answer",
+    LockTtlFromResponse = "lock-from-answer",
     /// The Rust client considers a lock held after its TTL has expired.
-    OverstayLock = "overstay-lock",
+    HoldLockPastTtl = "overstay-lock",
     /// The engine reports the WAL as synced without syncing it.
     PretendSync = "pretend-sync",
     /// A write is acknowledged when it is proposed, before it is committed.
@@ -48,41 +48,41 @@ bugs! {
     /// A store proposes every copy of a request that the network duplicated.
     ProposeDuplicate = "propose-doubled-envelope",
     /// A node with an empty data directory bootstraps a new cluster although a running cluster has contacted it.
-    FoundTwice = "found-second-cluster",
+    BootstrapTwice = "found-second-cluster",
     /// The first node in `peers` bootstraps a cluster although another peer has not responded.
-    FoundOnSilence = "found-on-silence",
+    BootstrapDespiteSilentPeer = "found-on-silence",
     /// A node with `peers` accepts writes before its new cluster is replicated.
     WriteUnreplicated = "write-before-replication",
     /// An upgraded node reports its new version to Prophet although `hold-upgrade` is set, so that no rollback is
     /// possible.
-    IgnoreHold = "ignore-held-upgrade",
+    IgnoreHoldUpgrade = "ignore-held-upgrade",
     /// An incremental backup does not record the keys that were deleted.
     OmitDeletions = "increment-without-deletions",
     /// A node that runs on a stale copy of its data directory is admitted to the cluster.
-    TrustCopies = "trust-old-copies",
+    AdmitStaleDataDir = "trust-old-copies",
     /// A node accepts messages from a restarted peer without proof that the peer's data directory is not a stale copy.
-    AdmitUnproven = "admit-unproven-folder",
+    AdmitPeerWithoutHandshake = "admit-unproven-folder",
     /// A node accepts messages, and an outdated user list, from a store that it knows was removed from the cluster.
-    ListenToGivenUp = "listen-to-given-up",
+    AcceptRemovedStore = "listen-to-given-up",
     /// A node rounds down the batch counts that it remembers of its peers' data directories before it persists them, so
     /// it may miss a stale copy.
     RoundSavedVersions = "round-saved-versions",
     /// A follower keeps running and serving reads although its committed entries conflict with its leader's log.
-    IgnoreForkedLog = "ignore-forked-log",
+    IgnoreDivergedLog = "ignore-forked-log",
     /// A restore from volume snapshots destroys the replica of a merged-away shard as soon as the surviving shard is
     /// serving. That replica may still have the newest log for other keys, which were split off before the merge.
-    RestoreAbsorberFirst = "restore-absorber-first",
+    RestoreDestroysMergedReplica = "restore-absorber-first",
     /// After a restore, shards regain their replicas only on stores that are within `low-space-ratio`.
     RestoreOneReplica = "restore-one-replica",
     /// A removed replica deletes all of its rows, including those that a split moved to another shard. The replica
     /// never applied that split, so it has no proof that another copy of them exists.
-    RemoveUnprovenKeys = "remove-unproven-keys",
+    DeleteRowsOfMissedSplit = "remove-unproven-keys",
     /// A follower that missed a split does not offer its rows for the recovery of a shard that lost its quorum, because
     /// the follower's own shard still has a leader.
-    IgnoreFollowerBehind = "ignore-follower-behind",
+    RecoveryIgnoresLaggingFollower = "ignore-follower-behind",
     /// A replica that misses a split, because it installs a later snapshot instead, eventually deletes its rows of the
     /// split-off shard.
-    SweepSkippedHalf = "sweep-skipped-half",
+    DeleteRowsOfSkippedSplit = "sweep-skipped-half",
     /// A Prophet member that lost its data directory rejoins under its old replica id.
     ReviveMember = "revive-lost-member",
     /// A shard applies commands without checking their epoch.
@@ -93,7 +93,7 @@ bugs! {
     /// A replica obeys a removal notice without checking its epoch and replica id.
     HonourAnyDestroy = "honour-any-destroy",
     /// A replica destroys itself if Prophet does not know its shard.
-    ObeyUnknown = "obey-unknown-as-destroy",
+    DestroyIfUnknownToProphet = "obey-unknown-as-destroy",
     /// A removed replica still serves reads.
     ReadAfterRemoval = "read-after-removal",
     /// A raft snapshot is labelled with an index one below the applied index of its data.
@@ -105,17 +105,17 @@ bugs! {
     /// A removed learner is not notified of its removal, and never asks Prophet whether it is still a member.
     LingeringLearner = "lingering-learner",
     /// A new Prophet leader marks a store as down based on its last persisted heartbeat.
-    DownFromSaved = "down-from-saved-heartbeats",
+    MarkDownFromSavedHeartbeat = "down-from-saved-heartbeats",
     /// The applied index is persisted one batch before the data that it covers, as in etcd 3.5.
-    AppliedAhead = "applied-index-before-its-data",
+    PersistAppliedIndexEarly = "applied-index-before-its-data",
     /// A destroyed replica is recreated under its old id, and has forgotten its votes. RethinkDB had this bug when a
     /// table was reconfigured.
-    ComeBack = "removed-replica-comes-back",
+    RecreateDestroyedReplica = "removed-replica-comes-back",
     /// A store does not persist that it has finished deleting a destroyed replica's key range. After a restart it
     /// deletes the range again, although a new replica may own it by then. TiKV had this bug.
     OverlappedDestroy = "destroy-over-a-new-replica",
     /// A store executes an operator step from Prophet without checking that the shard's `conf_ver` is unchanged.
-    ObeyStale = "stale-operator-obeyed",
+    ExecuteStaleOperator = "stale-operator-obeyed",
     /// Raft counts a new learner as a voter, although it has no data.
     PhantomVoter = "phantom-voter",
     /// A read with the epoch from just before a split uses the parent shard's read index for keys that were split off.
@@ -137,13 +137,13 @@ bugs! {
     /// restart.
     ForgetSnapshotTerm = "forget-snapshot-term",
     /// A new leader requests a read index before it has committed an entry in its term. raft-rs drops such a request.
-    AskTooSoon = "read-index-before-first-commit",
+    ReadIndexBeforeFirstCommit = "read-index-before-first-commit",
     /// A write to the split key itself is counted in the stats of the left half.
     CountSplitKey = "count-split-key-left",
     /// A scan stops at a shard without matching rows, although the next shard may have some.
     EndAtEmptyPage = "scan-ends-at-empty-page",
     /// The key range reserved for an incoming snapshot stays reserved after the snapshot is aborted.
-    KeepReservation = "keep-reserved-keys",
+    KeepRangeOfAbortedSnapshot = "keep-reserved-keys",
     /// A store polls its free disk space only once, and afterwards learns of changes only from its own commits.
     CheckSpaceOnce = "check-space-once",
     /// WAL replay treats an empty value as a deletion.
@@ -151,13 +151,13 @@ bugs! {
     /// A route refresh that finds no new route never completes, which blocks all later refreshes.
     RefreshForEver = "refresh-for-ever",
     /// Prophet's leader keeps counting a removed replica towards the load of its former store.
-    WeighTheGone = "weigh-removed-replicas",
+    CountLoadOfRemovedReplica = "weigh-removed-replicas",
     /// A node sends requests that the cluster version does not allow yet.
     UseVersionEarly = "use-version-early",
     /// A flush does not apply deletions.
     FlushNoRemovals = "flush-without-removals",
     /// The first part of a multi-part flush marks the whole flush as complete.
-    MarkTooSoon = "mark-before-the-rows",
+    MarkFlushCompleteEarly = "mark-before-the-rows",
     /// A flush starts before the WAL is synced.
     FlushTooSoon = "flush-before-sync",
     /// A WAL segment is reused before its batches have been flushed to redb.
@@ -165,28 +165,28 @@ bugs! {
     /// On startup, the engine does not rewrite the WAL records whose sync may have failed.
     TrustPageCache = "trust-page-cache",
     /// A request that is rejected by the in-flight limit is counted as in flight forever.
-    CountRefused = "count-refused-requests",
+    LeakRejectedRequestCount = "count-refused-requests",
     /// The later pages of an export are read from the latest data instead of the read view that was pinned for the
     /// first page.
     ExportFromNewest = "export-from-newest",
     /// A node evaluates a write's condition with a separate read, and then writes unconditionally.
-    JudgeTooSoon = "judge-before-proposal",
+    CheckConditionBeforeProposal = "judge-before-proposal",
     /// The right half of a split restarts its revision from zero.
     LoseRevision = "lose-revision-on-split",
     /// A new leader measures TTLs by its own node's clock instead of continuing the shard's replicated clock.
-    OwnTime = "time-of-the-node",
+    UseNodeClockForTtls = "time-of-the-node",
     /// TTLs do not count down while all replicas of a shard are stopped.
-    IgnoreStops = "ttls-ignore-stops",
+    TtlsIgnoreDowntime = "ttls-ignore-stops",
     /// TTLs do not count down while a process is frozen.
-    IgnoreStalls = "ttls-ignore-stalls",
+    TtlsIgnoreProcessPauses = "ttls-ignore-stalls",
     /// A write's absolute expiry is pushed back by the time that the request spent waiting.
-    IgnoreWaits = "ttls-ignore-waits",
+    TtlsIgnoreQueueTime = "ttls-ignore-waits",
     /// A restarted leader measures how long the shard was down by the wall clock that is furthest ahead, instead of by
     /// the clocks of a majority.
     TrustFastestWallClock = "trust-fastest-wall-clock",
     /// A shard counts an outage towards the time for which it remembers write ids to deduplicate retries, and so
     /// forgets them too early.
-    OutageAgesIds = "outage-ages-ids",
+    OutageExpiresWriteIds = "outage-ages-ids",
     /// Expiring a key also deletes a newer value that was written in the meantime.
     ExpireNewer = "expire-newer-value",
     /// A retried write is not deduplicated, and is applied again.
@@ -196,7 +196,7 @@ bugs! {
     /// Deleting a key discards the write ids that deduplicate its retries.
     ForgetIdsOfDeleted = "forget-write-ids-on-delete",
     /// The followers of a killed leader wait for their election timeout instead of failing over immediately.
-    IgnoreGone = "no-fast-failover",
+    SkipFastFailover = "no-fast-failover",
     /// A node shuts down without transferring its leaderships.
     KeepLeaderships = "stop-without-hand-over",
     /// A store panics on every scan.
@@ -213,14 +213,14 @@ bugs! {
     /// request.
     PreviewAlone = "preview-from-own-routes",
     /// A store runs a recovery from quorum loss for keys whose shard still has a reachable leader.
-    TakeLivingKeys = "recover-over-a-living-shard",
+    RecoverOverLiveShard = "recover-over-a-living-shard",
     /// A backup omits the TTLs of keys.
-    BackUpNoLifetimes = "back-up-without-ttls",
+    BackUpWithoutTtls = "back-up-without-ttls",
     /// A restore gives each key the TTL that it had at backup time, ignoring the backup's age.
-    RestoreIgnoresStamp = "restore-ignores-stamp",
+    RestoreIgnoresBackupAge = "restore-ignores-stamp",
     /// When restoring a continuous backup, the TTLs of unchanged keys are shortened by the wall clock of the machine
     /// that took the backup, instead of by the shard's clock.
-    AgePointsByWallClock = "age-points-by-wall-clock",
+    AgeRestoredTtlsByWallClock = "age-points-by-wall-clock",
     /// A restore sends text values as JSON, whose escapes can push a valid value over the request body limit.
     RestoreAsJson = "restore-as-json",
     /// A change of term or vote is written without a sync, unless entries are appended in the same batch.
@@ -229,25 +229,25 @@ bugs! {
     JoinReadIndex = "join-read-index-under-way",
     /// A replica that was once unreachable when its group quiesced is treated as unreachable whenever the group
     /// quiesces.
-    StayAbsent = "stay-absent-when-quiet",
+    StayUnreachableWhenQuiesced = "stay-absent-when-quiet",
     /// When computing the shard stats for a split, the leader counts the writes between the split's preparation and its
     /// scan of the rows twice.
     CountChangesTwice = "count-split-changes-twice",
     /// A snapshot installation does not persist that the old rows are deleted, so a restart deletes the new rows too.
-    ClearAgain = "clear-again-after-restart",
+    ClearSnapshotRowsTwice = "clear-again-after-restart",
     /// A destroyed replica leaves its hard state behind for the next replica of the same shard on that store.
     LeaveHardState = "leave-hard-state-behind",
     /// A flush that is resumed after a restart is recorded as covering the whole WAL instead of only its own segment.
-    ResumeWithLastMark = "resume-flush-with-last-mark",
+    ResumedFlushCoversWholeWal = "resume-flush-with-last-mark",
     /// The router reports the outcome of a retried write from the last attempt alone, although an earlier one may have
     /// succeeded.
-    ForgetUnsureTry = "forget-unsure-try",
+    ForgetUnknownAttempt = "forget-unsure-try",
     /// A scan that has found rows ignores the end of its range when it continues in the next shard.
     ScanPastEnd = "scan-past-its-end",
     /// A shard recovered from quorum loss continues from the surviving replica's revision, and so reuses key versions.
     ReuseVersions = "reuse-versions-after-recovery",
     /// A new leader scans for keys with a TTL before it has applied the entries of earlier leaders.
-    WalkTooSoon = "walk-before-own-term",
+    ScanTtlsBeforeOwnTerm = "walk-before-own-term",
     /// An export whose pinned read view is lost continues with a newer view of the data instead of failing.
     ResumeLostExport = "resume-lost-export",
     /// Pipelined Redis commands are ordered only within each shard, regardless of the setting.
@@ -257,14 +257,14 @@ bugs! {
     /// `TIME` in a Redis script returns the wall clock of the node that runs the script.
     ScriptTimeOfNode = "script-time-of-node",
     /// A Redis connection keeps the permissions that its user had at the time of `AUTH`.
-    KeepLogin = "keep-rights-of-login",
+    KeepPermissionsFromLogin = "keep-rights-of-login",
     /// Prophet expects a store's heartbeats at the currently configured interval instead of the one that the store
     /// reported.
-    IgnorePromise = "ignore-promised-heartbeat",
+    IgnoreReportedHeartbeatInterval = "ignore-promised-heartbeat",
     /// A node keeps a connection open although its host name resolved to the wrong node.
     KeepWrongPeer = "keep-wrong-peer",
     /// Each connection attempt runs its own DNS lookup, which is cancelled when the attempt times out.
-    WaitForSlowName = "wait-for-slow-name",
+    CancelSlowDnsLookup = "wait-for-slow-name",
     /// Requests to an unreachable node are never relayed through a third node.
     NeverForward = "never-forward",
     /// A follower acknowledges entries that it has not synced yet.
@@ -274,89 +274,89 @@ bugs! {
     /// Batches that were staged while a sync was running are considered durable when that sync completes.
     SyncCoversLater = "sync-covers-later",
     /// A follower confirms reads for a leader of a different term.
-    AgreeInAnyTerm = "agree-in-any-term",
+    ConfirmReadsInAnyTerm = "agree-in-any-term",
     /// A leader treats itself and the requesting follower as a quorum, regardless of the number of voters.
-    AskerIsMajority = "asker-is-majority",
+    AssumeLeaderAndFollowerAreQuorum = "asker-is-majority",
     /// A leader confirms reads with `Confirmation` messages, which bypass raft-rs, before it has committed an entry in
     /// its term.
     ConfirmTooSoon = "confirm-too-soon",
     /// The response to an earlier round of read confirmation also confirms the reads of the latest round.
     ConfirmLaterReads = "confirm-later-reads",
     /// A flush writes value log pointers to redb without syncing the values first.
-    PlaceBeforeValue = "place-before-value",
+    WritePointerBeforeValueSync = "place-before-value",
     /// Value log garbage collection rewrites a value that the same flush replaces.
-    CollectReplaced = "collect-replaced",
+    GcRewritesReplacedValue = "collect-replaced",
     /// A row in the WAL stores its value as a reference to a raft entry in the previous WAL segment, which may be
     /// reused first.
-    QuoteOtherSegment = "quote-other-segment",
+    ReferenceOtherWalSegment = "quote-other-segment",
     /// When a row is deleted, the memtable drops both the deletion and the row's last write, although redb still has an
     /// older version of the row.
     ForgetRemoval = "forget-removal",
     /// After a restart, a row is assumed to be absent from redb, although an interrupted flush may have written it.
-    NewAfterStart = "new-after-start",
+    AssumeRowAbsentAfterRestart = "new-after-start",
     /// The batches of deferred rows (flushed rows that are not in redb's B-tree yet) are deleted from disk before those
     /// rows have been moved into the tree.
-    ForgetRuns = "forget-runs",
+    DeleteDeferredRowsEarly = "forget-runs",
     /// A value log extent is freed while deferred rows (flushed, but not in redb's B-tree yet) still point into it.
-    FreeDeferred = "free-deferred",
+    FreeExtentOfDeferredRows = "free-deferred",
     /// The space of a value log extent is released while an open view can still read it.
-    ReleaseUnderView = "release-under-view",
+    FreeExtentUnderOpenReadView = "release-under-view",
     /// A rewrite of the redb file misses the rows that are flushed while it runs.
     RewriteWithoutFlushes = "rewrite-without-flushes",
     /// A non-transactional write modifies a locked key.
-    WriteOverHold = "write-over-hold",
+    WriteOverLock = "write-over-hold",
     /// A single-shard transaction reads and modifies keys that another transaction has locked.
-    RunOverHold = "run-over-hold",
+    TxnIgnoresOtherLocks = "run-over-hold",
     /// A key expires while a transaction has it locked.
-    ExpireHeld = "expire-held",
+    ExpireLockedKey = "expire-held",
     /// A transaction does not lock the keys that it only reads.
-    SkipReadHolds = "skip-read-holds",
+    SkipReadLocks = "skip-read-holds",
     /// A get or scan does not wait for a lock whose transaction may write the key.
-    ReadPastHold = "read-past-hold",
+    ReadIgnoresLock = "read-past-hold",
     /// A follower serves a get of a locked key.
-    FollowerReadsPastHold = "follower-reads-past-hold",
+    FollowerReadsPastLock = "follower-reads-past-hold",
     /// A transaction commits although its primary lock is gone.
-    DecideWithoutAnchor = "decide-without-anchor",
+    CommitWithoutPrimaryLock = "decide-without-anchor",
     /// An aborted transaction can acquire its primary lock again.
-    IgnoreFence = "ignore-fence",
+    RelockAbortedTxn = "ignore-fence",
     /// The right half of a split forgets which transactions were aborted.
-    SplitLosesFence = "split-loses-fence",
+    SplitForgetsAbortedTxns = "split-loses-fence",
     /// A committed transaction's primary lock is released before its writes are applied on the other shards.
-    AnchorFirst = "anchor-first",
+    ReleasePrimaryLockFirst = "anchor-first",
     /// A transaction's committed write is applied to a key although the key's lock reserved a different version for the
     /// write.
-    SettleAnyVersion = "settle-any-version",
+    ApplyWriteOverAnyLockVersion = "settle-any-version",
     /// A coordinator releases its locks although the outcome of its commit request is unknown.
-    ReleaseUndecided = "release-undecided",
+    UnlockOnUnknownCommit = "release-undecided",
     /// A retried commit request that finds no primary lock is reported as aborted, although the first attempt may have
     /// committed.
-    ResentDecisionAborts = "resent-decision-aborts",
+    RetriedCommitReportsAbort = "resent-decision-aborts",
     /// A read-only transaction reads each shard only once, without verifying that the reads were consistent.
     ReadOnce = "read-once",
     /// A read-only transaction ignores the write locks of other transactions.
-    LookPastHold = "look-past-hold",
+    ReadOnlyTxnIgnoresLocks = "look-past-hold",
     /// A key that was created and deleted again between two reads is considered unchanged.
-    IgnoreRemovals = "ignore-removals",
+    MissCreateAndDeleteBetweenReads = "ignore-removals",
     /// After a conflict, a transaction again tries to lock all keys in parallel instead of waiting for them in order.
     SecondTryNoWait = "second-try-no-wait",
     /// After a conflict, some transactions lock their shards in descending order, which can deadlock.
-    HoldOutOfOrder = "hold-out-of-order",
+    LockOutOfOrder = "hold-out-of-order",
     /// A transaction is aborted by lock resolution although its coordinator is still working on it.
-    ResolveWorking = "resolve-working",
+    AbortActiveTxn = "resolve-working",
     /// A new leader does not scan for the locks that were acquired under earlier leaders.
-    MissOldHolds = "miss-old-holds",
+    MissLocksOfEarlierLeaders = "miss-old-holds",
     /// A consistent snapshot includes a store that paused writes only after another store had resumed them.
     CountLatePause = "count-late-pause",
     /// A consistent snapshot includes a shard whose raft log has changed since the store pinned its read view.
-    CutChangedLog = "cut-changed-log",
+    ConsistentSnapshotWithChangedLog = "cut-changed-log",
     /// A consistent snapshot uses a leader's data without confirming the leadership with a quorum.
-    CutUnconfirmed = "cut-unconfirmed",
+    ConsistentSnapshotWithoutQuorum = "cut-unconfirmed",
     /// A consistent snapshot omits committed writes that so far are recorded only in a primary lock.
-    CutIgnoresAnchor = "cut-ignores-anchor",
+    ConsistentSnapshotIgnoresPrimaryLock = "cut-ignores-anchor",
     /// A page of a consistent snapshot is read from the latest data instead of the snapshot's pinned read view.
-    CutFromNewest = "cut-from-newest",
+    ConsistentSnapshotReadsLatest = "cut-from-newest",
     /// A scan combines pages that were read at different times without validating them.
-    JoinUnchecked = "scan-joins-unchecked-parts",
+    ScanSkipsPageValidation = "scan-joins-unchecked-parts",
     /// The validation of a scanned range checks for changes, but not for locks.
     CheckIgnoresLocks = "scan-check-ignores-locks",
     /// A shard is frozen for a merge although its rows have changed since their size was checked against the limit for
@@ -367,113 +367,113 @@ bugs! {
     /// A shard that is frozen for a merge serves reads, and takes part in consistent snapshots.
     FrozenReads = "frozen-reads",
     /// A shard that is frozen for a merge absorbs its right neighbour.
-    FrozenAbsorbs = "frozen-absorbs",
+    FrozenShardAbsorbsNeighbour = "frozen-absorbs",
     /// A shard merges with its right neighbour and is split again at the same key. It then applies a repeated request
     /// for the old merge a second time.
-    IgnoreNext = "ignore-next",
+    RepeatMergeAfterSplit = "ignore-next",
     /// After a split, the left shard still records its former right neighbour.
-    SplitKeepsNext = "split-keeps-next",
+    SplitKeepsOldNeighbour = "split-keeps-next",
     /// After a merge, the surviving shard still records the absorbed shard as its right neighbour.
-    MergeKeepsNext = "merge-keeps-next",
+    MergeKeepsOldNeighbour = "merge-keeps-next",
     /// The epoch version after a merge exceeds only that of the left shard, not that of the right.
     MergeLowVersion = "merge-low-version",
     /// A merge keeps the left shard's revision, even if the right shard's is higher.
     MergeLosesRevision = "merge-loses-revision",
     /// A merge forgets which transactions the right shard had aborted.
-    MergeLosesFence = "merge-loses-fence",
+    MergeForgetsAbortedTxns = "merge-loses-fence",
     /// A merge does not convert the absorbed keys' expiry times to the surviving shard's clock.
     MergeKeepsExpiries = "merge-keeps-expiries",
     /// When a merge converts expiry times to the surviving shard's clock, it uses the last time in the log instead of
     /// the leader's current time.
-    AbsorbWithoutTime = "absorb-without-time",
+    MergeUsesStaleClock = "absorb-without-time",
     /// A merge is applied while another replica on the same store still owns the keys that are merged in.
-    AbsorbOverOwners = "absorb-over-owners",
+    MergeOverLiveReplica = "absorb-over-owners",
     /// A merge waits for the store's stale replicas of the merged-in keys to be removed, instead of destroying them.
-    LeaveOldOwners = "leave-old-owners",
+    MergeWaitsForStaleReplicas = "leave-old-owners",
     /// A merge destroys a local replica that owns the absorbed keys at a newer epoch.
-    EvictNewer = "evict-newer",
+    MergeDestroysNewerReplica = "evict-newer",
     /// A merge command that has no effect still destroys the local replicas that own its keys.
-    VoidAbsorbEvicts = "void-absorb-evicts",
+    NoOpMergeDestroysReplicas = "void-absorb-evicts",
     /// A shard is split before all of its replicas have applied its last merge.
-    SplitWhileGrown = "split-while-grown",
+    SplitBeforeMergeIsConfirmed = "split-while-grown",
     /// A merge is confirmed once a majority of the replicas has applied it, instead of all of them.
-    ConfirmByMajority = "confirm-by-majority",
+    ConfirmMergeByMajority = "confirm-by-majority",
     /// The confirmation of one merge is accepted for a later merge.
-    ConfirmAnyVersion = "confirm-any-version",
+    ReuseMergeConfirmation = "confirm-any-version",
     /// Prophet merges shards across a boundary that an administrator created.
     MergePinned = "merge-pinned",
     /// Prophet merges a shard that is under load.
     MergeBusy = "merge-busy",
     /// Prophet forgets every shard that overlaps a newer one, even if the newer one does not contain its start key.
-    DropOverlapped = "drop-overlapped",
+    ForgetOverlappedShards = "drop-overlapped",
     /// Prophet forgets a shard whose start key lies within another shard, even if that other shard has an older epoch.
-    DropAnyVersion = "drop-any-version",
+    ForgetShardInsideOlderShard = "drop-any-version",
     /// Prophet does not tell the replicas of a merged shard that the shard no longer exists.
-    ForgetDropped = "forget-dropped",
+    SkipMergedShardRemoval = "forget-dropped",
     /// A range deletion does not stop at a locked key.
-    DeleteHeld = "delete-held",
+    RangeDeleteIgnoresLock = "delete-held",
     /// A read returns a value from a deleted range whose rows have not been physically removed yet.
     ReadDeleted = "read-deleted",
     /// A write sees the old value in a deleted range whose rows have not been physically removed yet.
     WriteOverDeleted = "write-over-deleted",
     /// A range deletion also removes values that were written after it.
-    SweepNewer = "sweep-newer",
+    RangeDeleteRemovesNewerValues = "sweep-newer",
     /// The new shard of a split does not inherit the pending range deletions.
-    SplitLosesDeleted = "split-loses-deleted",
+    SplitLosesRangeTombstones = "split-loses-deleted",
     /// A restarted replica treats its empty watch history as complete.
-    OpenWithoutFloor = "open-without-floor",
+    TrustEmptyWatchHistory = "open-without-floor",
     /// A replica keeps its watch history after installing a snapshot, despite the gap.
-    SnapshotKeepsFloor = "snapshot-keeps-floor",
+    SnapshotKeepsWatchHistory = "snapshot-keeps-floor",
     /// A watch history is still treated as complete after its oldest changes are evicted.
-    TrimKeepsFloor = "trim-keeps-floor",
+    TrustTrimmedWatchHistory = "trim-keeps-floor",
     /// The new shard of a split inherits the start revision of the watch history, but not its changes.
     SplitLosesHistory = "split-loses-history",
     /// After a merge, the watch history is treated as complete for the absorbed keys.
-    MergeWithoutFloor = "merge-without-floor",
+    TrustWatchHistoryAfterMerge = "merge-without-floor",
     /// A merge invalidates the watch history of the left shard's own keys.
-    MergeRaisesFloors = "merge-raises-floors",
+    MergeDiscardsWatchHistory = "merge-raises-floors",
     /// A replica responds to a watch's request for changes to keys outside its range.
-    PollBeyondRange = "poll-beyond-range",
+    ServeWatchBeyondRange = "poll-beyond-range",
     /// A page of a watch's initial listing reports a later revision than the one at which it was read.
-    ListAhead = "list-ahead",
+    WatchListingReportsLaterRevision = "list-ahead",
     /// A key's expiry produces no watch event.
     SilentExpiry = "silent-expiry",
     /// A watch moves back to the revision of a lagging replica.
-    SpanGoesBack = "span-goes-back",
+    WatchRevisionGoesBack = "span-goes-back",
     /// A watch accepts changes that do not come after its current revision.
-    TakeAnyAnswer = "take-any-answer",
+    WatchAcceptsOldChanges = "take-any-answer",
     /// A watch skips compacted changes without sending the `read-again` event that tells the client to list the keys
     /// again.
-    SkipForgotten = "skip-forgotten",
+    WatchSkipsCompactedChanges = "skip-forgotten",
     /// A watch continues after its user has lost the permission to read the keys.
     KeepStreamWithoutRights = "keep-stream-without-rights",
     /// Deferred rows (flushed, but not in redb's B-tree yet) keep value log extents from being freed. However many
     /// extents that is, the engine does not move the rows into the tree early.
-    DeferForLong = "defer-for-long",
+    DeferRowsDespitePinnedExtents = "defer-for-long",
     /// The receiver of a snapshot sends no progress responses until the installation is complete.
     InstallSilently = "install-silently",
     /// The shard stats count a row's header as part of its value if the row is in the value log.
-    CountHeadOfLong = "count-head-of-long",
+    CountRowHeaderAsValue = "count-head-of-long",
     /// After a restart, rows that earlier flushes moved into redb's B-tree are treated as still waiting to be moved.
-    ForgetSlices = "forget-slices",
+    ForgetMovedRowsOnRestart = "forget-slices",
     /// After a restart, a flushed row that is not in redb's B-tree yet is considered moved there by a flush that ran
     /// before the row was written.
-    SliceCoversLater = "slice-covers-later",
+    EarlierFlushCoversLaterRow = "slice-covers-later",
     /// A leader does not throttle writes while its flush is falling behind.
-    OutrunFlush = "outrun-flush",
+    SkipWriteThrottling = "outrun-flush",
     /// A flush that runs synchronously within a commit skips value log garbage collection.
     CheckpointKeepsGarbage = "checkpoint-keeps-garbage",
     /// A node detects corrupt values but never repairs them.
     NeverRepair = "never-repair",
     /// A node quarantines its corrupt files without checking that the cluster can do without them.
-    LeaveWithoutAsking = "leave-without-asking",
+    QuarantineWithoutSafetyCheck = "leave-without-asking",
     /// A replica hits a corrupt value in the middle of applying an entry, does not roll back the partial changes, and
     /// later applies the whole entry again.
     KeepHalfAnEntry = "keep-half-an-entry",
     /// Prophet ignores the latencies that stores report.
     IgnoreSlowStores = "ignore-slow-stores",
     /// The router abandons a slow read when it retries, instead of letting both attempts run.
-    EndLateReads = "end-late-reads",
+    AbandonSlowReadOnRetry = "end-late-reads",
     /// The router forwards all expensive requests immediately, without admission control.
     AdmitAll = "admit-all",
     /// Appends are sent as raft-rs produces them, without flow control or ordering.
@@ -488,23 +488,23 @@ bugs! {
     RemoveNeededStore = "remove-needed-store",
     /// When a draining store is replaced by an empty one on the same node, the new store accepts replicas instead of
     /// continuing the drain.
-    RefillEndsDrain = "refill-ends-drain",
+    ReplacementStoreEndsDrain = "refill-ends-drain",
     /// A witness (a replica that keeps voting, but must not apply entries because of a corrupt page) serves a read, and
     /// applies entries in order to do so.
     WitnessServesReads = "witness-serves-reads",
     /// A node that runs on a copied data directory contacts the nodes of the original cluster.
-    TalkToCopies = "talk-to-copies",
+    CopyContactsOriginalCluster = "talk-to-copies",
     /// A node deletes its quarantined files after a recovery from quorum loss, although they may contain writes that
     /// the recovery lost.
     RemoveFilesAfterRecovery = "remove-files-after-recovery",
     /// A node treats the first I/O error at startup as corruption, and quarantines its files.
-    ReadErrorIsDamage = "read-error-is-damage",
+    TreatReadErrorAsCorruption = "read-error-is-damage",
     /// A node never clears the corruption marker of a file, even if the file reads correctly again.
-    KeepDamageMark = "keep-damage-mark",
+    KeepCorruptionMarker = "keep-damage-mark",
     /// A scrub reports a corrupt block as repaired although the file was not rewritten.
-    VerifyPassesDamage = "verify-passes-damage",
+    ScrubReportsFalseRepair = "verify-passes-damage",
     /// Quarantined files are put back into use although a new store has replaced the store that they belong to.
-    TakeBackUnchecked = "take-back-unchecked",
+    ReuseQuarantinedFilesUnchecked = "take-back-unchecked",
     /// A leader announces that a membership change is committed before it has persisted that itself.
     AnnounceUnsavedChange = "announce-unsaved-change",
     /// Committed entries that were waiting to be applied are applied after a snapshot that already covers them.
@@ -527,28 +527,28 @@ bugs! {
     SnapshotTakesLastSpace = "snapshot-takes-last-space",
     /// A store with a full disk assumes that a flush needs a quarter of its disk reserve, however small the flush would
     /// be.
-    OverrateFlush = "overrate-flush",
+    OverestimateFlushSpace = "overrate-flush",
     /// Value log garbage collection uses up the free space that later deletions need.
-    CollectIntoLastSpace = "collect-into-last-space",
+    GcUsesLastSpace = "collect-into-last-space",
     /// A store reports a new peer store as reachable before it has received any message from it.
     TrustUntriedLink = "trust-untried-link",
     /// A health check queries the nodes twice, and its second round ignores the shards that the first round did not
     /// see, such as those created by a split.
-    LoseTroubleOnSplit = "lose-trouble-on-split",
+    HealthCheckMissesSplitShards = "lose-trouble-on-split",
     /// Prophet's leader rejects an unknown store without confirming its leadership with a quorum.
-    RefuseUnconfirmed = "refuse-unconfirmed",
+    RejectStoreWithoutQuorum = "refuse-unconfirmed",
     /// A Prophet member cannot respond to a member that is missing from its own metadata.
     IgnoreUnknownMember = "ignore-unknown-member",
     /// A new Prophet leader whose node should avoid leading transfers the leadership away immediately, even to a member
     /// that is about to be removed.
-    HandBackAtOnce = "hand-back-at-once",
+    TransferProphetLeaderAtOnce = "hand-back-at-once",
     /// Prophet promotes a learner whose store was removed.
     PromoteOnRemovedStore = "promote-on-removed-store",
     /// A replica move removes a healthy voter although another voter's store is down.
-    RemoveSoundVoter = "remove-sound-voter",
+    RemoveHealthyVoter = "remove-sound-voter",
     /// Prophet counts a voter as live until its leader reports it missing, however long its store has sent no
     /// heartbeat.
-    CountUnheardVoter = "count-unheard-voter",
+    CountSilentVoterAsLive = "count-unheard-voter",
     /// An operator keeps waiting for a new replica that does not respond to its leader.
     WaitForSilentReplica = "wait-for-silent-replica",
     /// An operator keeps waiting for a new replica whose store sends no heartbeats.
@@ -556,14 +556,14 @@ bugs! {
     /// The timeout for registering with Prophet does not grow after an attempt times out.
     FixedRegistrationTimeout = "fixed-registration-timeout",
     /// A node learns the addresses of a new store only from Prophet, and never requests them from the store itself.
-    AskNoAddresses = "ask-no-addresses",
+    NeverRequestAddresses = "ask-no-addresses",
     /// A leader adds a replica on a store before it has persisted that store's address. The bug also disables the check
     /// for stale copies of data directories, which would otherwise mask it.
     SaveAddressesLate = "save-addresses-late",
     /// The rows that an unfinished snapshot has written to the data table are not marked as garbage on disk.
     KeepUnfinishedRows = "keep-unfinished-rows",
     /// The responses in an HTTP batch are numbered in completion order instead of request order.
-    NumberPartsByEnd = "number-parts-by-end",
+    NumberResponsesByCompletion = "number-parts-by-end",
     /// A Prophet member can be removed while a new cluster is still waiting for its members to join.
     RemoveMemberEarly = "remove-member-early",
     /// A node proposes every copy of an admin command that the network duplicated.
@@ -571,21 +571,21 @@ bugs! {
     /// A node retries an admin command whose outcome is unknown.
     RepeatUnknownCommand = "repeat-unknown-command",
     /// Deleting a destroyed replica's rows fails at a locked row whose value is corrupt.
-    SweepNeedsValue = "sweep-needs-value",
+    CleanupFailsOnCorruptValue = "sweep-needs-value",
     /// A follower with a full disk accepts a snapshot that leaves space for just one flush. Soon it can neither flush
     /// nor accept another snapshot.
     SnapshotLeavesOneFlush = "snapshot-leaves-one-flush",
     /// A node whose store cannot be opened restarts forever, because it never asks Prophet whether it may quarantine
     /// its files and rejoin empty.
-    RefillNeedsStore = "refill-needs-store",
+    QuarantineNeedsOpenStore = "refill-needs-store",
     /// The router does not refresh a route whose only known replica is unresponsive, so its reads keep waiting there.
-    KeepLoneRoute = "keep-lone-route",
+    KeepRouteToSilentReplica = "keep-lone-route",
     /// The router does not learn the leader from the response to a watch's initial listing, so the watch may keep
     /// requesting changes from a removed replica.
     ForgetListingLeader = "forget-listing-leader",
     /// When a peer requests a copy of a value, a node with a corrupt file searches its B-tree before its value log. It
     /// can then hit the corrupt page and exit, although it has an intact copy.
-    MissCopyBehindDamage = "miss-copy-behind-damage",
+    MissCopyBehindCorruptPage = "miss-copy-behind-damage",
     /// A scrub skips the shard at the end of the key space.
     ScrubSkipsLastShard = "scrub-skips-last-shard",
     /// A corrupt value is declared lost although one replica has not responded.
@@ -593,13 +593,13 @@ bugs! {
     /// A corrupt value is declared lost although a lagging replica can still receive the entry that wrote it.
     LoseValueOfLaggard = "lose-value-of-laggard",
     /// A node that is shutting down closes its connections while writes from other nodes are in flight.
-    LeaveWithoutGoodbye = "leave-without-goodbye",
+    CloseConnectionsWithWritesInFlight = "leave-without-goodbye",
     /// A node with an empty data directory passes the strict readiness check while shards still have voters on its old
     /// store.
-    ReadyBeforeRefill = "ready-before-refill",
+    ReadyBeforeReplicasAreRebuilt = "ready-before-refill",
     /// The etcd layer's sequencer (the node that assigns a keyspace's revisions) commits without checking that the
     /// keyspace's head row, which records the current revision and sequencer, is unchanged.
-    EtcdCommitOnAnyHead = "etcd-commit-on-any-head",
+    EtcdCommitWithoutConflictCheck = "etcd-commit-on-any-head",
     /// A read in the etcd layer returns the latest rows, without using the change log to roll them back to the read's
     /// revision.
     EtcdReadWithoutLog = "etcd-read-without-log",
@@ -613,7 +613,7 @@ bugs! {
     EtcdConfirmAfterTakeover = "etcd-confirm-after-takeover",
     /// The key range at the end of the key space is reserved for the etcd layer although a client has written to it
     /// since it was found empty.
-    ReserveWithoutLock = "reserve-without-lock",
+    ReserveEtcdRangeWithoutLock = "reserve-without-lock",
     /// A store adds a replica although it failed to persist the address of that replica's store.
     AddWithoutAddress = "add-without-address",
 }

@@ -46,13 +46,13 @@ impl ReleasedEncoding for HealthReport {
         if fields_follow {
             entries.push((FIELDS_FOLLOW.into(), String::new()));
         }
-        (self.name.clone(), self.node, self.runs_prophet, self.store.clone(), entries, self.certificate_left)
+        (self.name.clone(), self.node, self.runs_prophet, self.store.clone(), entries, self.certificate_expires_in)
     }
 
-    fn from_form((name, node, runs_prophet, store, mut entries, certificate_left): Self::Form) -> Option<(Self, bool)> {
+    fn from_form((name, node, runs_prophet, store, mut entries, certificate_expires_in): Self::Form) -> Option<(Self, bool)> {
         let fields_follow = entries.pop_if(|(last, _)| last == FIELDS_FOLLOW).is_some();
         let mut health_report =
-            HealthReport { name, node, runs_prophet, store, certificate_left, ..HealthReport::blank() };
+            HealthReport { name, node, runs_prophet, store, certificate_expires_in, ..HealthReport::blank() };
         for (address, text) in entries {
             match TOPICS.iter().find(|(_, topic)| *topic == address) {
                 Some((HealthNote::ProtectedMode, _)) => {

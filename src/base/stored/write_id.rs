@@ -17,7 +17,7 @@ use crate::{
 /// The sentinel for an id within a client session. The real hash and the position in the session follow.
 const SESSION_FOLLOWS: [u8; 16] = [0xff; 16];
 /// The sentinel hash that introduces an id for which the shard [stores the transaction's
-/// results](WriteId::keeping_results) for retries.
+/// results](WriteId::with_stored_results) for retries.
 const KEEPS_RESULTS: [u8; 16] = [0xfe; 16];
 /// The sentinel for an `Idempotency-Key` that is [scoped to a user](WriteId::scoped_to_user).
 const USER_FOLLOWS: [u8; 16] = [0xfd; 16];

@@ -80,7 +80,7 @@ impl KeyRange {
 
     /// Returns whether this range contains `end`, the exclusive end of another range, and thus extends past that range.
     #[doc(hidden)]
-    pub fn reaches_beyond(&self, end: &[u8]) -> bool {
+    pub fn extends_past(&self, end: &[u8]) -> bool {
         !end.is_empty() && self.contains(end)
     }
 

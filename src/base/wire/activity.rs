@@ -32,7 +32,7 @@ impl Activity {
 /// Prophet's instruction to a shard's leader to split or merge the shard. It is ignored if the version of the shard's
 /// range has changed in the meantime.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BoundaryOrder {
+pub struct SplitOrMergeCommand {
     /// The shard to split or merge.
     pub shard: ShardId,
     /// The version of the shard's range on which Prophet based its decision.

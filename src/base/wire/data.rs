@@ -34,14 +34,14 @@ pub enum Op {
         /// Whether to return the page as [`RangeReply::Part`], which includes its revision. A scan over several pages
         /// uses that to verify later that the page has not changed. Requires
         /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-        is_part: bool,
+        is_verifiable: bool,
     },
     /// Reads all rows of a shard from a key onwards, page by page. All pages show the state as of the first page.
     Export {
         /// The first key of the page.
         from: Bytes,
         /// The id of the pinned read view, as returned with the previous page, or `None` for the first page.
-        view: Option<HeldView>,
+        view: Option<PinnedViewId>,
         /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
         /// Whether to include [`Exported::ttls`]. The value in the first request applies to all pages.
@@ -106,7 +106,7 @@ impl TimedValue {
 impl Op {
     /// Creates an ascending scan of keys and values.
     pub fn scan(range: KeyRange, rows_max: u32, bytes_max: u32) -> Op {
-        Op::Scan { range, rows_max, bytes_max, detail: ScanDetail::Values, order: Order::Ascending, is_part: false }
+        Op::Scan { range, rows_max, bytes_max, detail: ScanDetail::Values, order: Order::Ascending, is_verifiable: false }
     }
 
     /// Creates a read that returns only the key's value.
@@ -136,7 +136,7 @@ impl Op {
     }
 
     /// If the operation continues an export, returns the store that has pinned the export's read view.
-    pub fn view_holder(&self) -> Option<StoreId> {
+    pub fn pinned_view_store(&self) -> Option<StoreId> {
         let Op::Export { view, .. } = self else { return None };
         view.map(|view| view.store)
     }
@@ -217,7 +217,7 @@ impl Op {
 
 /// Identifies a point-in-time view that a store keeps pinned for the next page of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldView {
+pub struct PinnedViewId {
     /// The store that has pinned the read view.
     pub store: StoreId,
     /// The run of the store's node in which the read view was pinned. A restart loses the view.
@@ -234,7 +234,7 @@ pub struct Exported {
     /// The shard's end key, where the next shard starts, or empty for the last shard.
     pub end: Bytes,
     /// The start key and the pinned read view with which to request the next page, or `None` at the end of the shard.
-    pub next: Option<(Bytes, HeldView)>,
+    pub next: Option<(Bytes, PinnedViewId)>,
     /// The index and remaining TTL of each row that has a TTL, in milliseconds as of the first page. `None` unless the
     /// export requested TTLs.
     pub ttls: Option<Vec<(usize, u64)>>,

@@ -32,7 +32,7 @@ impl Edit {
     }
 
     /// Returns whether the new value may include the whole old value, however large that is.
-    pub fn copies_old(&self) -> bool {
+    pub fn may_copy_old_value(&self) -> bool {
         match self {
             Edit::Keep | Edit::Append(_) => true,
             Edit::Put(_) | Edit::Remove | Edit::Add(_) => false,

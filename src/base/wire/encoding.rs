@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
-    ConditionResult, DataReply, Edit, Exported, Found, HeldView, Op, OpResult, RangeOp, RangeReply, Read, ReadDetail,
+    ConditionResult, DataReply, Edit, Exported, Found, PinnedViewId, Op, OpResult, RangeOp, RangeReply, Read, ReadDetail,
     Refusal, ScanDetail, Sequence, Ttl, TxnOp, TxnReply, When, Write, WriteDetail, WriteId, Written, encode,
 };
 use crate::types::{ClusterVersion, KeyRange, Order};
@@ -161,14 +161,14 @@ enum OpForm<'a> {
     Set(Set<'a>),
     Delete(Delete<'a>),
     Scan(Cow<'a, KeyRange>, u32, u32),
-    Export(Key<'a>, Option<HeldView>, u32),
+    Export(Key<'a>, Option<PinnedViewId>, u32),
     Split(Key<'a>),
     GetVersioned(Key<'a>),
     Conditional(Conditional<'a>),
     GetWithTtl(Key<'a>),
     Update(Update<'a>),
     Idempotent(Idempotent<'a>),
-    ExportWithTtls(Key<'a>, Option<HeldView>, u32),
+    ExportWithTtls(Key<'a>, Option<PinnedViewId>, u32),
     Txn(Cow<'a, TxnOp>),
     Range(Cow<'a, Box<RangeOp>>),
     ScanKeys(Cow<'a, KeyRange>, u32, u32),
@@ -216,7 +216,7 @@ impl OpForm<'_> {
                 Form::Update(form) => OpForm::Update(form),
                 Form::Idempotent(form) => OpForm::Idempotent(form),
             },
-            Op::Scan { range, rows_max, bytes_max, detail, order, is_part: true } => {
+            Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable: true } => {
                 OpForm::VerifiableScan(Borrowed(range), *rows_max, *bytes_max, *detail, *order == Order::Descending)
             }
             Op::Scan { range, rows_max, bytes_max, detail, order: Order::Descending, .. } => {
@@ -257,7 +257,7 @@ impl OpForm<'_> {
             bytes_max,
             detail,
             order: Order::Ascending,
-            is_part: false,
+            is_verifiable: false,
         };
         match self {
             OpForm::Get(key) => read(key, ReadDetail::Value),
@@ -279,11 +279,11 @@ impl OpForm<'_> {
                 bytes_max,
                 detail,
                 order: Order::Descending,
-                is_part: false,
+                is_verifiable: false,
             },
             OpForm::VerifiableScan(range, rows_max, bytes_max, detail, is_reverse) => {
                 let order = Order::reversed_if(is_reverse);
-                Op::Scan { range: range.into_owned(), rows_max, bytes_max, detail, order, is_part: true }
+                Op::Scan { range: range.into_owned(), rows_max, bytes_max, detail, order, is_verifiable: true }
             }
             OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
             OpForm::ExportWithTtls(from, view, bytes_max) => export(from, view, bytes_max, true),
@@ -309,7 +309,7 @@ impl<'de> Deserialize<'de> for Op {
 
 /// The encoding of an export page: the rows, the shard's end key, and the start key and view for the next page.
 #[derive(Serialize, Deserialize)]
-struct Page<'a>(Rows<'a>, Key<'a>, Cow<'a, Option<(Bytes, HeldView)>>);
+struct Page<'a>(Rows<'a>, Key<'a>, Cow<'a, Option<(Bytes, PinnedViewId)>>);
 
 /// The wire format of a [`DataReply`]. postcard encodes variants by position, so their order must not change.
 #[derive(Serialize, Deserialize)]
@@ -447,7 +447,7 @@ mod tests {
         wire::{RefusalCause, VERSION, decode},
     };
 
-    const VIEW: HeldView = HeldView { store: StoreId(3), incarnation: Incarnation(4), number: 5 };
+    const VIEW: PinnedViewId = PinnedViewId { store: StoreId(3), incarnation: Incarnation(4), number: 5 };
 
     fn assert_bytes<T: Serialize + for<'a> Deserialize<'a> + PartialEq + std::fmt::Debug>(value: &T, bytes: &[u8]) {
         let bytes = [&[VERSION], bytes].concat();
@@ -474,13 +474,13 @@ mod tests {
             id: Some(WriteId::from_hash(*b"0123456789abcdef")),
             ..write(When::Absent, put(), Millis(9), Number)
         };
-        let keys = |order, is_part| Op::Scan {
+        let keys = |order, is_verifiable| Op::Scan {
             range: range.clone(),
             rows_max: 8,
             bytes_max: 9,
             detail: ScanDetail::Keys,
             order,
-            is_part,
+            is_verifiable,
         };
         let requests: [(Op, &[u8]); 19] = [
             (read(ReadDetail::Value), b"\x00\x01k"),

@@ -28,8 +28,8 @@ pub enum Forwarded {
     Prophet(ProphetRequest),
     /// A relayed [`super::Request::Poll`].
     Poll(Box<Poll>),
-    /// A relayed [`super::Request::KnowsIssuer`].
-    KnowsIssuer(u64),
+    /// A relayed [`super::Request::KnowsWatchTokenIssuer`].
+    KnowsWatchTokenIssuer(u64),
     /// A relayed [`super::Request::Etcd`].
     Etcd(EtcdMessage),
 }

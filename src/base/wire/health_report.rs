@@ -25,7 +25,7 @@ pub struct HealthReport {
     /// The addresses that the node cannot reach, each with the reason.
     pub unreachable: Vec<(String, String)>,
     /// The time until the node's TLS certificate expires: zero if it has expired, and `None` without TLS.
-    pub certificate_left: Option<Duration>,
+    pub certificate_expires_in: Option<Duration>,
     /// The conditions that the node reports about itself, each with an explanatory message.
     pub notes: Vec<(HealthNote, String)>,
     /// The unreachable addresses whose node has a new data directory and has not registered its store yet.
@@ -33,7 +33,7 @@ pub struct HealthReport {
 }
 
 crate::tagged_fields!(HealthReport {
-    untagged: [name, node, runs_prophet, store, unreachable, certificate_left, notes],
+    untagged: [name, node, runs_prophet, store, unreachable, certificate_expires_in, notes],
     1 => new_data_dirs,
 });
 

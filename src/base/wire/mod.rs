@@ -42,7 +42,7 @@ mod write_id;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use activity::{Activity, BoundaryOrder, HotKey};
+pub use activity::{Activity, SplitOrMergeCommand, HotKey};
 pub use cluster_knowledge::{ClusterKnowledge, Inventory, Policy};
 pub(crate) use codec::strip_version;
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
@@ -52,7 +52,7 @@ pub use consistent_snapshot::{
     ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
     ConsistentSnapshotStep, ShardViewRevision, ShardViewTime, SharedSnapshot,
 };
-pub use data::{DataReply, DataRequest, Exported, HeldView, Op, OpResult, ScanDetail, TimedValue};
+pub use data::{DataReply, DataRequest, Exported, PinnedViewId, Op, OpResult, ScanDetail, TimedValue};
 pub use disk::{DiskReply, DiskReport, DiskRequest, Fullness, LockPage, RepairState, ReplicaHashes, Verification};
 pub use edit::{Edit, parse_integer};
 pub use forward::{Forward, Forwarded};
@@ -67,8 +67,8 @@ pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
 pub use program::{Change, KEYS_MAX, KeyUse, LARGE_KEYS_MAX, Program, ProgramResult, Slot, Step, StepResult, Test};
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorInfo, OperatorOutcome,
-    ProphetRefusal, ProphetReply, ProphetRequest, Recovery, ServedKeys, ShardHeartbeat, ShardOrder, ShardStep,
-    StoreHeartbeat, StoreOrders,
+    ProphetRefusal, ProphetReply, ProphetRequest, Recovery, OrphanedKeysServed, ShardHeartbeat, OperatorCommand, ShardStep,
+    StoreHeartbeat, StoreHeartbeatResponse,
 };
 pub use range::{FrozenShard, RangeOp, RangeReply};
 pub use refusal::{BusyKey, Refusal, RefusalCause, StaleNumber};
@@ -288,7 +288,7 @@ pub enum Request {
     /// Resolves a Redis `SCAN` cursor to its key, on the node that issued the cursor.
     ScanCursor(u64),
     /// Checks whether a store's node recognizes the issuer of a watch resume token, which is one run of some node.
-    KnowsIssuer(u64),
+    KnowsWatchTokenIssuer(u64),
     /// A request about a store's disk, such as for a copy of a corrupt value or for a scrub.
     Disk(DiskRequest),
     /// Requests the busiest users, client addresses and keys of a store's node, and its slow requests.
@@ -301,7 +301,7 @@ pub enum Request {
     Restore(Box<RestoreQuery>),
     /// Checks whether a store's node enforces this version of the [`Policy`] (users, settings and drains), or a later
     /// one. If not, that node immediately fetches the policy from Prophet.
-    KnowsPolicy(u64),
+    HasPolicyVersion(u64),
     /// Requests the number of recent client requests per shard on a store's node.
     ShardLoad,
     /// Requests the wall clock of a store's node. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
@@ -339,7 +339,7 @@ impl From<Forwarded> for Request {
             Forwarded::Data(request) => Request::Data(request),
             Forwarded::Prophet(request) => Request::Prophet(request),
             Forwarded::Poll(poll) => Request::Poll(poll),
-            Forwarded::KnowsIssuer(issuer) => Request::KnowsIssuer(issuer),
+            Forwarded::KnowsWatchTokenIssuer(issuer) => Request::KnowsWatchTokenIssuer(issuer),
             Forwarded::Etcd(call) => Request::Etcd(call),
         }
     }
@@ -389,8 +389,8 @@ pub enum Response {
     Polled(Result<Vec<SpanUpdate>, String>),
     /// Response to [`Request::ScanCursor`]: the cursor's key, or `None` if the node does not know the cursor.
     ScanCursor(Option<Bytes>),
-    /// Response to [`Request::KnowsIssuer`].
-    KnowsIssuer(bool),
+    /// Response to [`Request::KnowsWatchTokenIssuer`].
+    KnowsWatchTokenIssuer(bool),
     /// Response to [`Request::Disk`].
     Disk(DiskReply),
     /// Response to [`Request::Top`], with the id of the responding store.
@@ -401,8 +401,8 @@ pub enum Response {
     Telemetry(Box<TelemetryPage>),
     /// Response to [`Request::Restore`].
     Restore(RestoreQueryReply),
-    /// Response to [`Request::KnowsPolicy`].
-    KnowsPolicy(bool),
+    /// Response to [`Request::HasPolicyVersion`].
+    HasPolicyVersion(bool),
     /// Response to [`Request::Ping`] if the node is running but its store has made no progress for an election timeout,
     /// for example because of a hung disk.
     Stalled,

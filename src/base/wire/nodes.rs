@@ -121,7 +121,7 @@ impl StoreInfo {
 
     /// Returns the newest cluster version that the node's build supports, even while `hold-upgrade` makes it report an
     /// older one.
-    pub fn true_build(&self) -> ClusterVersion {
+    pub fn actual_build(&self) -> ClusterVersion {
         self.held_build.unwrap_or(self.build)
     }
 
@@ -131,14 +131,14 @@ impl StoreInfo {
     }
 
     /// Returns the heartbeat timeout, after which the store gets no new replicas and is assumed to lead no shards.
-    pub fn silence_max(&self) -> Duration {
+    pub fn heartbeat_timeout(&self) -> Duration {
         self.heartbeat_interval().saturating_mul(MISSED_HEARTBEATS_MAX)
     }
 
-    /// Returns whether the store is down, or has sent Prophet's leader no heartbeat for [`Self::silence_max`].
+    /// Returns whether the store is down, or has sent Prophet's leader no heartbeat for [`Self::heartbeat_timeout`].
     pub fn is_silent(&self) -> bool {
         let silence = self.heartbeat_age_ms.map(Duration::from_millis);
-        self.state == StoreState::Down || silence.is_some_and(|silence| silence > self.silence_max())
+        self.state == StoreState::Down || silence.is_some_and(|silence| silence > self.heartbeat_timeout())
     }
 }
 

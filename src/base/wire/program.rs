@@ -205,7 +205,7 @@ impl Program {
 
     /// Returns the index of the first key that the program may write. The row of that key records the id by which
     /// retries of the program are deduplicated.
-    pub fn id_key_index<K>(keys: &[(K, KeyUse)]) -> Option<usize> {
+    pub fn write_id_key_index<K>(keys: &[(K, KeyUse)]) -> Option<usize> {
         keys.iter().position(|(_, key_use)| key_use.may_write)
     }
 

@@ -12,7 +12,7 @@ use crate::{
 };
 
 use super::{
-    Activity, BoundaryOrder, ClusterKnowledge, Health, HotKey, MemberInfo, Policy, ProphetHealthView, Removal,
+    Activity, SplitOrMergeCommand, ClusterKnowledge, Health, HotKey, MemberInfo, Policy, ProphetHealthView, Removal,
     StoreInfo,
 };
 
@@ -26,7 +26,7 @@ pub struct StoreHeartbeat {
     /// The store's replicas that have data but know no leader, sorted by shard and limited to
     /// [`LeaderlessReplica::MAX`].
     pub leaderless: Vec<LeaderlessReplica>,
-    /// The shards in [`StoreOrders::sought_shards`], which have lost their quorum, for which this store has no data.
+    /// The shards in [`StoreHeartbeatResponse::lost_quorum_shards`], which have lost their quorum, for which this store has no data.
     pub missing_shards: Vec<ShardId>,
 }
 
@@ -53,7 +53,7 @@ impl LeaderlessReplica {
 /// A part of an orphaned range (rows that a store has kept from a former replica) that a live shard serves. The shard's
 /// leader has reported these keys since Prophet learned of the range, which proves that another copy exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServedKeys {
+pub struct OrphanedKeysServed {
     /// The former replica whose rows the store has kept.
     pub replica: ReplicaId,
     /// The part of the kept rows that a live shard serves.
@@ -239,11 +239,11 @@ pub enum ProphetReply {
         version: ClusterVersion,
     },
     /// Response to [`ProphetRequest::StoreHeartbeat`].
-    Store(StoreOrders),
+    Store(StoreHeartbeatResponse),
     /// Response to [`ProphetRequest::ShardHeartbeats`].
     Shards {
         /// The operator steps to execute on the shards that the store leads.
-        orders: Vec<ShardOrder>,
+        orders: Vec<OperatorCommand>,
         /// Whether Prophet has a new leader that needs a heartbeat from every shard, including quiesced ones.
         report_all: bool,
     },
@@ -307,7 +307,7 @@ pub enum ProphetReply {
     /// Response to [`ProphetRequest::Knowledge`].
     Knowledge(Box<ClusterKnowledge>),
     /// Response to [`ProphetRequest::Activity`]: the splits and merges that the store should execute.
-    Boundaries(Vec<BoundaryOrder>),
+    Boundaries(Vec<SplitOrMergeCommand>),
     /// Response to [`ProphetRequest::HotKeys`], hottest key first.
     HotKeys(Vec<HotKey>),
     /// Response to [`ProphetRequest::SlowStores`].
@@ -317,7 +317,7 @@ pub enum ProphetReply {
     LastBackup(Option<u64>),
     /// Response to [`ProphetRequest::StoreHeartbeatWithOrphans`] if live shards serve some of the keys that the store
     /// has kept from former replicas.
-    StoreWithServedKeys(StoreOrders, Vec<ServedKeys>),
+    StoreWithServedKeys(StoreHeartbeatResponse, Vec<OrphanedKeysServed>),
     /// A rejection like [`Self::Refused`], with a cause that the sender can match on.
     RefusedWithCause(ProphetRefusal, String),
 }
@@ -338,7 +338,7 @@ impl ProphetReply {
 
 /// Prophet's response to a store heartbeat.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct StoreOrders {
+pub struct StoreHeartbeatResponse {
     /// All stores and their addresses.
     pub stores: Vec<StoreInfo>,
     /// All Prophet members.
@@ -349,7 +349,7 @@ pub struct StoreOrders {
     pub recover: Vec<Recovery>,
     /// Shards that have lost their quorum and may have data on this store. The store's next heartbeat reports whether
     /// they do.
-    pub sought_shards: Vec<ShardId>,
+    pub lost_quorum_shards: Vec<ShardId>,
     /// The version of the cluster.
     pub version: ClusterVersion,
     /// The cluster version to which the store must raise its data directory. All builds in the cluster support it.
@@ -361,7 +361,7 @@ pub struct StoreOrders {
 /// Prophet's instruction to a shard's leader to execute one operator step. It is ignored if the shard's `conf_ver` has
 /// changed in the meantime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShardOrder {
+pub struct OperatorCommand {
     /// The shard to change.
     pub shard: ShardId,
     /// The membership version on which Prophet based the step.

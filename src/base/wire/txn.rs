@@ -160,7 +160,7 @@ pub enum TxnOp {
     SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<Effect>))>),
     /// Aborts an uncommitted transaction like [`TxnOp::Resolve`], and reports whether it had committed, even if its
     /// primary lock is already gone. This works for commits by [`TxnOp::Decide`] and by a [`TxnOp::Commit`] [without
-    /// earlier locks](TxnOp::is_swap). The number is a lower bound on the shard's revision after the commit.
+    /// earlier locks](TxnOp::is_commit_without_locks). The number is a lower bound on the shard's revision after the commit.
     Inquire(LockOwner, u64),
     /// Runs a program's steps in order, each as a separate write, if its conditions hold. Execution stops before a
     /// failing step, unless that is the first step, and the response has the results of the completed steps. The
@@ -189,7 +189,7 @@ impl TxnOp {
 
     /// Returns whether this is a *swap*: a [`TxnOp::Commit`] without previously locked keys. A swap counts as committed
     /// if its conditions hold.
-    pub fn is_swap(&self) -> bool {
+    pub fn is_commit_without_locks(&self) -> bool {
         matches!(self, TxnOp::Commit(.., locked) if locked.is_empty())
     }
 
@@ -280,7 +280,7 @@ impl TxnOp {
     /// accepts all other operations, so that keys can still be deleted and no key stays locked.
     pub fn may_grow(&self) -> bool {
         match self {
-            TxnOp::Run(program, id) => id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes(),
+            TxnOp::Run(program, id) => id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_removes(),
             TxnOp::Lock(request) => request.may_grow,
             TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => !program.only_removes(),
             _ => false,
@@ -319,7 +319,7 @@ pub enum TxnReply {
     NoPrimaryLock,
     /// The program was evaluated and committed, and the coordinator must still write and unlock the previously locked
     /// keys. A primary lock exists only if the transaction writes any of those keys.
-    Concluded(ProgramResult, Settlements),
+    EvaluatedAndCommitted(ProgramResult, Settlements),
     /// Whether the transaction has committed, or `None` if the leader no longer knows. The transaction cannot commit
     /// after this response.
     Outcome(Option<bool>),

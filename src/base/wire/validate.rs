@@ -10,8 +10,8 @@ use bytes::Bytes;
 use super::{
     Activity, Body, ClusterKnowledge, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply, Forward, Forwarded,
     JoinReply, KEYS_MAX, LARGE_KEYS_MAX, LeaderlessReplica, MemberInfo, Op, Poll, PollOutcome, ProphetReply,
-    ProphetRequest, RaftMessage, RangeOp, Removal, Request, Response, RestoreQueryReply, ShardHeartbeat, ShardOrder,
-    ShardStep, StoreInfo, StoreOrders, TxnOp,
+    ProphetRequest, RaftMessage, RangeOp, Removal, Request, Response, RestoreQueryReply, ShardHeartbeat, OperatorCommand,
+    ShardStep, StoreInfo, StoreHeartbeatResponse, TxnOp,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
@@ -51,8 +51,8 @@ impl Body {
                 | Request::Ping
                 | Request::Inventory
                 | Request::Traffic
-                | Request::KnowsIssuer(_)
-                | Request::KnowsPolicy(_)
+                | Request::KnowsWatchTokenIssuer(_)
+                | Request::HasPolicyVersion(_)
                 | Request::ScanCursor(_)
                 | Request::IsTxnActive(_)
                 | Request::Disk(_)
@@ -81,12 +81,12 @@ impl Body {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(is_valid_route),
                 Response::Disk(DiskReply::OrphanedRanges(orphaned_ranges)) => are_valid_leaderless_replicas(orphaned_ranges),
                 Response::Data(_) | Response::Disk(_) | Response::Top(..) | Response::Etcd(_) => true,
-                Response::Telemetry(_) | Response::KnowsPolicy(_) | Response::Stalled | Response::ShardLoad(..) => true,
+                Response::Telemetry(_) | Response::HasPolicyVersion(_) | Response::Stalled | Response::ShardLoad(..) => true,
                 Response::WallClock(..) => true,
                 Response::Restore(reply) => is_valid_restore_reply(reply),
                 Response::Prophet(reply) => is_valid_prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id, .. }) => is_assigned_id(id.0),
-                Response::Join(_) | Response::DataDirVersion(_) | Response::GivenUp | Response::KnowsIssuer(_) => true,
+                Response::Join(_) | Response::DataDirVersion(_) | Response::GivenUp | Response::KnowsWatchTokenIssuer(_) => true,
                 Response::HealthReport(health_report) => health_report
                     .store
                     .iter()
@@ -137,7 +137,7 @@ fn is_valid_range(range: &KeyRange) -> bool {
 
 fn is_valid_forward(Forward { request, .. }: &Forward) -> bool {
     match request {
-        Forwarded::Ping | Forwarded::KnowsIssuer(_) | Forwarded::Etcd(_) => true,
+        Forwarded::Ping | Forwarded::KnowsWatchTokenIssuer(_) | Forwarded::Etcd(_) => true,
         Forwarded::Data(request) => is_valid_data_request(request),
         Forwarded::Prophet(request) => is_valid_prophet_request(request),
         Forwarded::Poll(request) => is_valid_poll(request),
@@ -213,7 +213,7 @@ fn is_valid_removal(Removal { shard, replica, epoch }: &Removal) -> bool {
     is_assigned_id(shard.0) && is_assigned_id(replica.0) && is_valid_epoch(*epoch)
 }
 
-fn is_valid_shard_order(ShardOrder { conf_ver, step, .. }: &ShardOrder) -> bool {
+fn is_valid_shard_order(OperatorCommand { conf_ver, step, .. }: &OperatorCommand) -> bool {
     let (ShardStep::Put(peer) | ShardStep::Remove(peer) | ShardStep::TransferLeader(peer)) = step;
     is_plausible_number(*conf_ver) && is_assigned_id(peer.replica.0)
 }
@@ -273,7 +273,7 @@ fn are_valid_leaderless_replicas(replicas: &[LeaderlessReplica]) -> bool {
         && replicas.iter().all(|replica| is_valid_shard(&replica.shard) && is_assigned_id(replica.replica.0))
 }
 
-fn is_valid_store_orders(orders: &StoreOrders) -> bool {
+fn is_valid_store_orders(orders: &StoreHeartbeatResponse) -> bool {
     let recovered = orders.recover.iter().flat_map(|recovery| &recovery.new_shards);
     let mut shards = orders.create.iter().chain(recovered);
     orders.stores.iter().all(is_valid_store) && orders.members.iter().all(is_valid_member) && shards.all(is_valid_shard)

@@ -22,7 +22,7 @@ pub struct WriteId {
     /// A hash of the request, and of the name or sequence number that the client gave it.
     pub(crate) hash: [u8; 16],
     pub(crate) scope: Scope,
-    /// Whether the shard stores the transaction's results for retries. See [`Self::keeping_results`].
+    /// Whether the shard stores the transaction's results for retries. See [`Self::with_stored_results`].
     pub(crate) keeps_results: bool,
     /// Whether the id may be stored in an extra row when the written key's own row holds too many ids. See
     /// [`Self::spilling`].
@@ -136,7 +136,7 @@ impl WriteId {
     /// Sets whether the shard must store the results of the [`super::TxnOp::Run`] with this id, to return them to a
     /// retry. This depends on the cluster version, which a store that has just started does not know, so the
     /// coordinator decides.
-    pub fn keeping_results(self, keeps_results: bool) -> WriteId {
+    pub fn with_stored_results(self, keeps_results: bool) -> WriteId {
         WriteId { keeps_results, ..self }
     }
 
@@ -148,7 +148,7 @@ impl WriteId {
     /// Sets whether the id may be stored in an overflow [bucket](Self::bucket) when the written key's own row holds too
     /// many ids. Has no effect on an id in a client session, which is not stored with the key.
     pub fn spilling(self, may_spill: bool) -> WriteId {
-        WriteId { may_spill: may_spill && self.is_kept_in_row(), ..self }
+        WriteId { may_spill: may_spill && self.is_stored_in_key_row(), ..self }
     }
 
     /// Returns whether the id may be stored in an overflow [bucket](Self::bucket).
@@ -196,7 +196,7 @@ impl WriteId {
     }
 
     /// Returns whether the id is recorded in the row of the written key. If so, even a delete leaves a row behind.
-    pub fn is_kept_in_row(self) -> bool {
+    pub fn is_stored_in_key_row(self) -> bool {
         self.sequence().is_none()
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use matrixkv_base::{
     types::KeyRange,
-    wire::{Exported, HeldView},
+    wire::{Exported, PinnedViewId},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
@@ -289,7 +289,7 @@ pub fn snapshot_parameter(cut: &str) -> String {
 impl From<Exported> for Page {
     fn from(Exported { rows, end, next, stamp, .. }: Exported) -> Page {
         let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", escape(key), escape(value)));
-        let next = next.map(|(from, HeldView { store, incarnation, number })| Next {
+        let next = next.map(|(from, PinnedViewId { store, incarnation, number })| Next {
             from: escape(&from),
             view: format!("{}.{}.{number}", store.0, incarnation.0),
         });

@@ -281,13 +281,13 @@ impl DataDirLifecycle {
             DataDirState::Opening { failures: 0 },
             "quarantined files can be restored only before the engines are opened"
         );
-        let rejection = evidence.objection_to_store().or_else(|| evidence.reason_files_may_be_stale());
-        planted!(TakeBackUnchecked, let rejection = None);
+        let rejection = evidence.reason_store_cannot_rejoin().or_else(|| evidence.reason_files_may_be_stale());
+        planted!(ReuseQuarantinedFilesUnchecked, let rejection = None);
         rejection.map_or(Ok(FilePermit(UnquarantineFiles { number })), Err)
     }
 
     fn on_open_failed(&mut self, failures: usize, fault: ReadFault, message: String, local: &DataDirStatus) -> Action {
-        planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
+        planted!(TreatReadErrorAsCorruption, let fault = ReadFault::WrongBytes);
         // Retry first: shared storage can return a transient error to all nodes at once, so a read error counts only if
         // it persists.
         if fault == ReadFault::Unreadable
@@ -353,7 +353,7 @@ impl DataDirLifecycle {
     /// durable.
     fn on_marker_saved(&mut self, fault: ReadFault) -> Action {
         let runs = self.marker.as_ref().expect("the corruption marker was just saved").failed_runs();
-        planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
+        planted!(TreatReadErrorAsCorruption, let fault = ReadFault::WrongBytes);
         if fault == ReadFault::Unreadable && runs < PERSISTENT_ERROR_COUNT {
             log::error!(
                 error = self.error_message,
@@ -400,7 +400,7 @@ impl DataDirLifecycle {
         fault: Option<ReadFault>,
         local: &DataDirStatus,
     ) -> Action {
-        planted!(KeepDamageMark, let fault = Some(ReadFault::WrongBytes));
+        planted!(KeepCorruptionMarker, let fault = Some(ReadFault::WrongBytes));
         let failed_checks = match fault {
             // An engine failed during the check, and its error is about to be added to the corruption marker file.
             None if local.has_failed_engine => return Action::WaitPollInterval,
@@ -436,7 +436,7 @@ impl DataDirLifecycle {
     }
 
     fn try_to_abandon_files(&mut self, cause: AbandonCause) -> Action {
-        planted!(LeaveWithoutAsking, return self.abandon_files());
+        planted!(QuarantineWithoutSafetyCheck, return self.abandon_files());
         self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Surveying);
         Action::Survey
     }

@@ -17,7 +17,7 @@ pub struct ClusterSurvey {
     /// has not reported on its disk. An incomplete poll proves nothing.
     pub incomplete_reason: Option<String>,
     /// The reason why a shard or Prophet would lose its quorum without this node.
-    pub needed_reason: Option<String>,
+    pub quorum_loss_reason: Option<String>,
     /// The disk reports of the other stores that responded.
     pub other_disks: Vec<DiskReport>,
     /// Whether all shards are fully replicated, and no node has a problem.
@@ -31,7 +31,7 @@ pub struct ClusterSurvey {
 impl ClusterSurvey {
     /// Builds the survey of `cluster` from a health diagnosis, from the viewpoint of the store `own`.
     pub fn new(diagnosis: &Diagnosis, cluster: ClusterId, own: StoreId) -> ClusterSurvey {
-        let needed_reason = match diagnosis.stop_blockers(&own.to_string()) {
+        let quorum_loss_reason = match diagnosis.stop_blockers(&own.to_string()) {
             Some(blockers) => blockers.into_iter().next(),
             None => Some("the cluster does not know this node".into()),
         };
@@ -41,7 +41,7 @@ impl ClusterSurvey {
         ClusterSurvey {
             cluster,
             incomplete_reason: diagnosis.require_prophet().err().or(unreported),
-            needed_reason,
+            quorum_loss_reason,
             other_disks: diagnosis.disks().filter(|report| report.store != own).cloned().collect(),
             is_healthy: health.is_healthy(),
             serves_all_keys: health.replicas > 0
@@ -58,7 +58,7 @@ impl ClusterSurvey {
     /// Checks that all shards and Prophet keep a quorum without this node, and that no other store has corruption whose
     /// repair may need this node's data. The error explains why the node cannot be spared.
     pub(super) fn can_spare_node(&self) -> Result<(), String> {
-        if let Some(reason) = self.incomplete_reason.as_ref().or(self.needed_reason.as_ref()) {
+        if let Some(reason) = self.incomplete_reason.as_ref().or(self.quorum_loss_reason.as_ref()) {
             return Err(reason.clone());
         }
         if let Some(other) =

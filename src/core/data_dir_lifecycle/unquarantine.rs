@@ -36,7 +36,7 @@ pub enum PeerResponse {
 
 impl UnquarantineEvidence {
     /// Returns the reason why the store must not rejoin the cluster, regardless of which writes its files contain.
-    pub fn objection_to_store(&self) -> Option<String> {
+    pub fn reason_store_cannot_rejoin(&self) -> Option<String> {
         if self.is_gone {
             return Some(format!("{} was given up or removed, and its shards have gone on without it", self.store));
         }

@@ -270,7 +270,7 @@ impl Fencing {
             return FencingDecision { disposition: Disposition::Exit(fence_reason), ..FencingDecision::default() };
         }
         let is_agreed = is_trusted && peer.verdict == HandshakeVerdict::Accepts;
-        planted!(AdmitUnproven | SaveAddressesLate, let is_agreed = true);
+        planted!(AdmitPeerWithoutHandshake | SaveAddressesLate, let is_agreed = true);
         decision.is_admitted = is_agreed && !status.is_gone;
         if decision.is_admitted {
             peer.pending_since = None;

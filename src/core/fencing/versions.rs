@@ -9,7 +9,7 @@ const VERSIONS_MAX: usize = 4096;
 /// Returns whether a data directory with the history `versions` contains everything that was durable at the version
 /// `remembered`, which a peer has seen.
 pub fn contains_version(versions: &[DataDirVersion], remembered: DataDirVersion) -> bool {
-    planted!(TrustCopies, return true);
+    planted!(AdmitStaleDataDir, return true);
     // A version that was evicted from the history fails the check too. Otherwise a stale copy would pass after enough
     // restarts.
     let position = versions.iter().position(|version| version.incarnation == remembered.incarnation);

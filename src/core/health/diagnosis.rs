@@ -75,7 +75,7 @@ impl Diagnosis {
             healthy[..before].last().is_some_and(|healthy| healthy.covers(range))
         };
         let shards = self.poll.shards();
-        planted!(LoseTroubleOnSplit, let shards = {
+        planted!(HealthCheckMissesSplitShards, let shards = {
             shards.into_iter().filter(|(shard, _)| self.shards.contains_key(shard)).collect()
         });
         self.shards.retain(|_, observed| is_healthy(observed));

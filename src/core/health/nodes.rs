@@ -184,8 +184,8 @@ impl HealthPoll {
     }
 }
 
-fn certificate_problem(HealthReport { name, certificate_left, .. }: &HealthReport) -> Option<Problem> {
-    let (severity, expiry_text) = match certificate_left.filter(|remaining| *remaining < CERTIFICATE_WARNING)?.as_secs() {
+fn certificate_problem(HealthReport { name, certificate_expires_in, .. }: &HealthReport) -> Option<Problem> {
+    let (severity, expiry_text) = match certificate_expires_in.filter(|remaining| *remaining < CERTIFICATE_WARNING)?.as_secs() {
         0 => (Severity::Risk, "has expired".to_owned()),
         remaining @ ..172_800 => (Severity::Notice, format!("expires in {} minutes", remaining / 60)),
         remaining => (Severity::Notice, format!("expires in {} days", remaining / 86_400)),

@@ -234,7 +234,7 @@ mod tests {
             runs_prophet: false,
             store: Some(own),
             unreachable: vec![],
-            certificate_left: None,
+            certificate_expires_in: None,
             ..HealthReport::default()
         };
         poll.stores.insert(id, (info, PollResponse::Report(Box::new(health_report))));

@@ -8,7 +8,7 @@ use crate::wire::{Problem, ProblemCode, Severity};
 impl ObservedCluster {
     /// Reports the nodes that run an older build than the others.
     pub(super) fn mixed_builds_problem(&self) -> Option<Problem> {
-        let newest = self.stores.values().map(|store| store.info.true_build()).max()?;
+        let newest = self.stores.values().map(|store| store.info.actual_build()).max()?;
         // A node that became unresponsive right after its upgrade has not persisted the new version, so it also blocks
         // the upgrade.
         let is_behind = |store: &&ObservedStore| {
@@ -16,7 +16,7 @@ impl ObservedCluster {
             // heartbeat carries the disk capacity, so a nonzero capacity shows that the version is known.
             let has_old_data_dir =
                 store.info.data_dir_version < newest && store.info.capacity > 0 && !is_holding_back_upgrade(store);
-            store.info.true_build() < newest || store.responsiveness != Responsiveness::Responsive && has_old_data_dir
+            store.info.actual_build() < newest || store.responsiveness != Responsiveness::Responsive && has_old_data_dir
         };
         let older = self.stores.values().filter(is_behind).map(|store| store.info.id).collect();
         let behind = self.store_names(&older);

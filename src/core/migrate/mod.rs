@@ -7,7 +7,7 @@
 //! 2. A data directory in [`format6`] is copied to the current format.
 //! 3. The [`migrated_version`] is written to the node record, so that older builds reject the directory. The node then
 //!    runs at that version.
-//! 4. [`raise_format`] upgrades the store's file to the current format.
+//! 4. [`upgrade_file_format`] upgrades the store's file to the current format.
 //! 5. Prophet's leader serves no requests until it has committed the [`migrated_stores`] and the new version. Every
 //!    member therefore applies earlier entries under the old rules, and later entries under the new ones.
 //!
@@ -81,7 +81,7 @@ pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -
 
 /// Upgrades the store's file at `path` to the current format. A newly created file goes through the same step. This
 /// function blocks, so call it through `Platform::offload`.
-pub fn raise_format(engine: &Engine, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
+pub fn upgrade_file_format(engine: &Engine, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
     engine.upgrade_format(disk, path)
 }
 
@@ -104,7 +104,7 @@ pub fn migrated_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> V
 
 /// Returns whether a policy change allocates an id in metadata at `version`. One Prophet member may have applied such a
 /// command with its old build while another applies it with this one, and both must end up with the same id counter.
-pub fn stamps_policy(version: ClusterVersion) -> bool {
+pub fn policy_changes_allocate_ids(version: ClusterVersion) -> bool {
     version >= POLICY_STAMPS_SINCE
 }
 

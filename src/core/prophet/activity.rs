@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     types::{Instant, KeyRange, ShardId, StoreId},
-    wire::{Activity, BoundaryOrder, HotKey},
+    wire::{Activity, SplitOrMergeCommand, HotKey},
 };
 
 /// Maximum number of hot keys in one response.
@@ -28,7 +28,7 @@ pub(super) struct Traffic {
     pub hot_keys: Vec<HotKey>,
     /// Load-based splits that are decided but not sent yet. Each is sent in response to the next activity report from
     /// the store of the shard's leader.
-    pub pending_splits: Vec<BoundaryOrder>,
+    pub pending_splits: Vec<SplitOrMergeCommand>,
 }
 
 /// A candidate split key. The key divided a shard's past requests evenly, and must also divide later ones before it is

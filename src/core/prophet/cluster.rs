@@ -293,7 +293,7 @@ impl Cluster<'_> {
                 let is_receiving = self.target_blocker(store).is_some() && self.is_alive(store);
                 is_receiving && report.received_at.since(report.last_progress_at) <= STUCK_STORE_TIMEOUT
             }
-            None => self.view.time_since_heartbeat(store, self.now) <= info.silence_max(),
+            None => self.view.time_since_heartbeat(store, self.now) <= info.heartbeat_timeout(),
         }
     }
 

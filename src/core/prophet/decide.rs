@@ -16,7 +16,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{DecisionKind, Peer, PeerRole, ReplicaId, ShardId, StoreId, TraceEvent},
-    wire::{OperatorOutcome, ShardOrder, ShardStep, StoreInfo, StoreState},
+    wire::{OperatorOutcome, OperatorCommand, ShardStep, StoreInfo, StoreState},
 };
 
 /// Fraction of stores and shards from which a new leader needs a heartbeat before it schedules anything.
@@ -64,7 +64,7 @@ impl Prophet {
 
     /// Advances the shard's operator, or runs the checkers to create one. Returns the operator step to send to the
     /// shard's leader, if any.
-    pub(super) fn advance_shard(&mut self, shard: ShardId) -> Option<ShardOrder> {
+    pub(super) fn advance_shard(&mut self, shard: ShardId) -> Option<OperatorCommand> {
         let view = self.leader.view_mut();
         let heartbeat = view.shards.get(&shard)?;
         let admin_operator = view.operators.get(shard).filter(|operator| operator.kind == OperatorKind::Admin);
@@ -86,7 +86,7 @@ impl Prophet {
 
     /// Returns the operator step to send to the leader of `shard` now. A step that is not safe yet stays marked as
     /// unsent, so that it goes out as soon as it becomes safe, without waiting for the shard's next heartbeat.
-    fn take_order(&mut self, shard: ShardId) -> Option<ShardOrder> {
+    fn take_order(&mut self, shard: ShardId) -> Option<OperatorCommand> {
         let order = self.next_safe_order(shard);
         let is_withheld = order.is_none() && self.leader.view().operators.get(shard).is_some();
         self.leader.get_mut().set_has_unsent_step(shard, is_withheld);
@@ -95,7 +95,7 @@ impl Prophet {
 
     /// Returns the next step of the shard's operator as an order to the shard's leader, or `None` if there is none or
     /// it is unsafe to send now.
-    fn next_safe_order(&self, shard: ShardId) -> Option<ShardOrder> {
+    fn next_safe_order(&self, shard: ShardId) -> Option<OperatorCommand> {
         let operator = self.leader.view().operators.get(shard)?;
         let order = operator.order(shard);
         (self.is_order_safe(&order) && !self.removes_live_voter_first(shard, operator)).then_some(order)
@@ -110,7 +110,7 @@ impl Prophet {
         };
         let is_down =
             |peer: &Peer| cluster.store_state(peer.store) == StoreState::Down || self.is_store_gone(peer.store);
-        planted!(RemoveNeededVoter | RemoveSoundVoter, return false);
+        planted!(RemoveNeededVoter | RemoveHealthyVoter, return false);
         operator.kind != OperatorKind::Admin
             && leaving.role == PeerRole::Voter
             && cluster.liveness(heartbeat, &leaving) != Liveness::Dead
@@ -244,7 +244,7 @@ impl Prophet {
     }
 
     /// Returns the operator steps that are still to be sent to the shards whose leader is on `store`.
-    pub(super) fn unsent_orders(&mut self, store: StoreId) -> Vec<ShardOrder> {
+    pub(super) fn unsent_orders(&mut self, store: StoreId) -> Vec<OperatorCommand> {
         let leads = |shard: &ShardId| {
             let leader = self.leader.view().shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
             leader.is_some_and(|leader| leader.store == store)
@@ -327,7 +327,7 @@ impl Prophet {
         let transitions = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
             let silence = self.leader.view().time_since_heartbeat(store.id, self.now);
             let is_down = silence > self.store_down_time(meta, store);
-            planted!(DownFromSaved if !self.leader.view().stores.contains_key(&store.id), let is_down = true);
+            planted!(MarkDownFromSavedHeartbeat if !self.leader.view().stores.contains_key(&store.id), let is_down = true);
             match store.state {
                 StoreState::Up if is_down => Some((store.id, StoreState::Down, silence)),
                 StoreState::Down if self.leader.view().stores.contains_key(&store.id) && !is_down => {

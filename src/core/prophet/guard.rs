@@ -12,7 +12,7 @@ use crate::{
     planted,
     raft::keeps_live_majority,
     types::{KeyRange, Peer, PeerRole, Shard, StoreId},
-    wire::{ShardHeartbeat, ShardOrder, ShardStep, StoreState},
+    wire::{ShardHeartbeat, OperatorCommand, ShardStep, StoreState},
 };
 
 /// The health of a replica according to store and shard heartbeats, ordered from best to worst.
@@ -33,7 +33,7 @@ impl Cluster<'_> {
         let is_in_use = matches!(self.store_state(peer.store), StoreState::Up | StoreState::Draining);
         let is_quarantined = self.view.is_quarantined(heartbeat.route.shard.id, peer);
         let is_alive = self.is_alive(peer.store);
-        planted!(CountUnheardVoter, let is_alive = true);
+        planted!(CountSilentVoterAsLive, let is_alive = true);
         if !is_in_use || is_quarantined || heartbeat.silence(peer.replica).is_some() {
             Liveness::Dead
         } else if !is_alive {
@@ -63,7 +63,7 @@ impl Cluster<'_> {
 impl Prophet {
     /// Whether the operator step in `order` is safe to send now. A removal must leave a live quorum, and a learner is
     /// promoted only once the replicated metadata lists it.
-    pub(super) fn is_order_safe(&self, order: &ShardOrder) -> bool {
+    pub(super) fn is_order_safe(&self, order: &OperatorCommand) -> bool {
         let (Some(meta), Some(cluster)) = (self.meta(), self.scheduling_view()) else { return false };
         match order.step {
             ShardStep::Remove(peer) => {

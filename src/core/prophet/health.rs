@@ -57,7 +57,7 @@ impl Prophet {
     pub(super) fn store_responsiveness(&self, store: StoreId) -> Responsiveness {
         let silence = self.leader.view().time_since_heartbeat(store, self.now);
         let known = self.meta().and_then(|meta| meta.stores().get(&store));
-        let is_silent = known.is_none_or(|known| silence > known.silence_max());
+        let is_silent = known.is_none_or(|known| silence > known.heartbeat_timeout());
         if is_silent { Responsiveness::Unresponsive(Some(silence)) } else { Responsiveness::Responsive }
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     config::Config,
-    raft::{Fork, GroupConfig},
+    raft::{LogDivergence, GroupConfig},
     types::{ClusterId, NodeToken, ReplicaId, TraceEvent},
     wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, ProphetRequest, RaftMessage},
 };
@@ -136,9 +136,9 @@ pub enum MemberExit {
     /// The node belongs to the given cluster, but is running a second, small cluster that was bootstrapped by mistake.
     SecondCluster(ClusterId),
     /// The member's log has diverged from the leader's.
-    Forked(Fork),
+    LogDiverged(LogDivergence),
     /// The member has joined a cluster that runs an older release.
-    OldCluster,
+    ClusterRunsOlderRelease,
 }
 
 /// The output of one [`Prophet::ready`](super::Prophet::ready) call, which also fills a write batch for the driver to

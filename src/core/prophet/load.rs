@@ -14,7 +14,7 @@ use super::{Prophet, activity::SplitCandidate, checker::OperatorDraft, operator:
 use crate::{
     probe::probe,
     types::{ShardId, StoreId},
-    wire::{Activity, BoundaryOrder, HotKey},
+    wire::{Activity, SplitOrMergeCommand, HotKey},
 };
 
 /// Number of consecutive heartbeat intervals that a shard must exceed `split-load` before it is split.
@@ -45,7 +45,7 @@ fn median_split_key(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
 impl Prophet {
     /// Records a store's report of request samples and idle shards. Returns the splits and merges that the store must
     /// start for the shards it leads.
-    pub(super) fn handle_activity(&mut self, mut activity: Activity) -> Vec<BoundaryOrder> {
+    pub(super) fn handle_activity(&mut self, mut activity: Activity) -> Vec<SplitOrMergeCommand> {
         let store = activity.store;
         if !self.leader.view().stores.contains_key(&store) {
             return Vec::new();
@@ -57,7 +57,7 @@ impl Prophet {
         }
         let view = self.leader.view_mut();
         let leader = |shard| view.shards.get(&shard).and_then(|heartbeat| heartbeat.route.leader);
-        let is_led = |order: &mut BoundaryOrder| leader(order.shard).is_some_and(|leader| leader.store == store);
+        let is_led = |order: &mut SplitOrMergeCommand| leader(order.shard).is_some_and(|leader| leader.store == store);
         for order in view.traffic.pending_splits.extract_if(.., is_led).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet orders a split by load");
             let rate = self.leader.view().traffic.busy_rates.get(&order.shard).copied().unwrap_or_default();
@@ -122,7 +122,7 @@ impl Prophet {
                     // The load has shifted, so drop the candidate. The next round chooses a new split key.
                     continue;
                 }
-                traffic.pending_splits.push(BoundaryOrder { shard, version, split_key: Some(candidate.key.clone()) });
+                traffic.pending_splits.push(SplitOrMergeCommand { shard, version, split_key: Some(candidate.key.clone()) });
             }
             traffic.split_candidates.insert(shard, candidate);
         }

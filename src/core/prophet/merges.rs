@@ -14,7 +14,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{DecisionKind, PeerRole, Shard, ShardId, StoreId},
-    wire::{BoundaryOrder, LeaderlessReplica, ProphetReply, ShardHeartbeat},
+    wire::{SplitOrMergeCommand, LeaderlessReplica, ProphetReply, ShardHeartbeat},
 };
 
 /// Maximum number of shards involved in merges at the same time.
@@ -28,9 +28,9 @@ type MergedShard = (ShardId, Vec<u8>);
 /// Whether the descriptor `newer` proves that `older` was merged away.
 fn has_absorbed(newer: &Shard, older: &Shard) -> bool {
     let is_newer = newer.epoch.version > older.epoch.version;
-    planted!(DropAnyVersion, let is_newer = true);
+    planted!(ForgetShardInsideOlderShard, let is_newer = true);
     let is_within = newer.range.contains(&older.range.start);
-    planted!(DropOverlapped, let is_within = is_within || newer.range.overlaps(&older.range));
+    planted!(ForgetOverlappedShards, let is_within = is_within || newer.range.overlaps(&older.range));
     newer.id != older.id && is_newer && is_within
 }
 
@@ -41,7 +41,7 @@ impl Prophet {
         let merged = |other: &Shard| has_absorbed(shard, other).then(|| (other.id, other.range.start.clone()));
         let within = meta.shards_starting_in(&shard.range);
         planted!(
-            DropOverlapped,
+            ForgetOverlappedShards,
             return within.chain(meta.shard_before(&shard.range.start)).filter_map(merged).collect()
         );
         within.filter_map(merged).collect()
@@ -160,7 +160,7 @@ impl Prophet {
 
     /// Returns the merges that `store` must start for the eligible `idle` shards that it leads. No shard takes part in
     /// two merges at once.
-    pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<BoundaryOrder> {
+    pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<SplitOrMergeCommand> {
         let now = self.now;
         let interval = self.shard_heartbeat_interval();
         let timeout = interval * MERGE_TIMEOUT_HEARTBEATS;
@@ -174,7 +174,7 @@ impl Prophet {
         for &(shard, version) in idle {
             let Some(left) = self.merge_target(store, shard, version, timeout) else { continue };
             self.leader.view_mut().merges.requested.extend([(left, (shard, now)), (shard, (shard, now))]);
-            orders.push(BoundaryOrder { shard, version, split_key: None });
+            orders.push(SplitOrMergeCommand { shard, version, split_key: None });
             self.log_decision(DecisionKind::Other, format!("{shard} is merged into {left}"));
         }
         if let Some(first) = orders.first() {

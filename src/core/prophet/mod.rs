@@ -358,7 +358,7 @@ impl Prophet {
             // the snapshot without acknowledging it. Otherwise the member could become a voter that the quorum depends
             // on, or a leader that migrates the metadata to a version that the other members cannot read.
             *batch = Batch::new(batch.view().clone());
-            self.exit_reason = Some(MemberExit::OldCluster);
+            self.exit_reason = Some(MemberExit::ClusterRunsOlderRelease);
             return Ok(ProphetReady::default());
         }
         self.write_new_group(batch)?;
@@ -507,7 +507,7 @@ impl Prophet {
         if self.survivor.is_some() {
             return None;
         }
-        self.exit_reason.or(self.exit_reason_of(self.group.replica())).or(self.group.fork().map(MemberExit::Forked))
+        self.exit_reason.or(self.exit_reason_of(self.group.replica())).or(self.group.fork().map(MemberExit::LogDiverged))
     }
 
     /// Returns the status that the node publishes to its other tasks.

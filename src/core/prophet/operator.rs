@@ -17,7 +17,7 @@ use super::by_store::ShardsByStore;
 use crate::{
     probe::probe,
     types::{Instant, Peer, PeerRole, ShardId, StoreId, TraceEvent},
-    wire::{OperatorInfo, OperatorOutcome, ShardHeartbeat, ShardOrder, ShardStep},
+    wire::{OperatorInfo, OperatorOutcome, ShardHeartbeat, OperatorCommand, ShardStep},
 };
 
 /// Maximum number of finished operators kept for display.
@@ -92,8 +92,8 @@ pub enum OperatorProgress {
 
 impl Operator {
     /// Returns the message that tells the shard's leader to execute the current step.
-    pub fn order(&self, shard: ShardId) -> ShardOrder {
-        ShardOrder { shard, conf_ver: self.conf_ver, step: self.steps[self.steps_done] }
+    pub fn order(&self, shard: ShardId) -> OperatorCommand {
+        OperatorCommand { shard, conf_ver: self.conf_ver, step: self.steps[self.steps_done] }
     }
 
     /// Advances past the steps that `heartbeat` shows as done, and returns the operator's progress.

@@ -16,7 +16,7 @@ use crate::{
     planted,
     probe::probe,
     types::{Epoch, Instant, KeyRange, NodeToken, ReplicaId, Shard, StoreId},
-    wire::{LeaderlessReplica, MembershipQuery, Removal, ServedKeys},
+    wire::{LeaderlessReplica, MembershipQuery, Removal, OrphanedKeysServed},
 };
 
 impl Prophet {
@@ -36,14 +36,14 @@ impl Prophet {
 
     /// Returns the key ranges that `store` may delete from its orphaned ranges (rows kept from former replicas),
     /// because live shards serve those keys.
-    pub(super) fn served_keys(&self, store: StoreId) -> Vec<ServedKeys> {
+    pub(super) fn served_keys(&self, store: StoreId) -> Vec<OrphanedKeysServed> {
         let Some(ReportedStore { orphaned_ranges, received_at, .. }) = self.leader.view().stores.get(&store) else {
             return Vec::new();
         };
         let mut served = Vec::new();
         for LeaderlessReplica { replica, shard, .. } in orphaned_ranges {
             let parts = self.served_ranges(&shard.range, shard.epoch, *received_at);
-            served.extend(parts.into_iter().map(|range| ServedKeys { replica: *replica, range }));
+            served.extend(parts.into_iter().map(|range| OrphanedKeysServed { replica: *replica, range }));
         }
         served
     }
@@ -61,7 +61,7 @@ impl Prophet {
                 return None;
             }
             let dropped = self.meta()?.dropped_start_key(shard);
-            planted!(ForgetDropped, let dropped = None);
+            planted!(SkipMergedShardRemoval, let dropped = None);
             if let Some(start) = dropped {
                 probe!(Prophet, "a replica of a merged shard asks Prophet");
                 let replica = if replica.is_none() { self.last_allocated_id()? } else { replica };
@@ -71,7 +71,7 @@ impl Prophet {
             if replica.is_none() {
                 return self.unknown_replica_removal(store?, led?);
             }
-            planted!(ObeyUnknown if led.is_none() && !self.meta()?.shards().contains_key(&shard), {
+            planted!(DestroyIfUnknownToProphet if led.is_none() && !self.meta()?.shards().contains_key(&shard), {
                 return Some(Removal { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
             });
             let known = led.or_else(|| self.meta()?.shards().get(&shard))?;
@@ -93,13 +93,13 @@ impl Prophet {
         // entries. A restore must preserve the writes in those entries, so it keeps the replica until all of its keys
         // are served.
         let needs_log = self.is_restoring() && self.meta().is_some_and(|meta| meta.predates_restore(replica));
-        planted!(RestoreAbsorberFirst, let needs_log = false);
+        planted!(RestoreDestroysMergedReplica, let needs_log = false);
         let (range, epoch) = match reported {
             Some(own) => (&own.shard.range, own.shard.epoch),
             None if needs_log => return false,
             None => (known, Epoch::NONE),
         };
-        planted!(RemoveUnprovenKeys, let range = known);
+        planted!(DeleteRowsOfMissedSplit, let range = known);
         let served = self.served_ranges(range, epoch, Instant::default());
         if !needs_log {
             return !served.is_empty();

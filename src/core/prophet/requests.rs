@@ -10,8 +10,8 @@ use crate::{
     probe::probe,
     types::{ClusterVersion, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
-        Decision, LeaderlessReplica, ProphetReply, ProphetRequest, ShardHeartbeat, ShardOrder, StoreHeartbeat,
-        StoreInfo, StoreOrders, StoreState,
+        Decision, LeaderlessReplica, ProphetReply, ProphetRequest, ShardHeartbeat, OperatorCommand, StoreHeartbeat,
+        StoreInfo, StoreHeartbeatResponse, StoreState,
     },
 };
 
@@ -193,7 +193,7 @@ impl Prophet {
         match self.registered_store(node, &heartbeat.info) {
             Some(known) => Some(self.accept_store_heartbeat(known, heartbeat, orphaned_ranges)),
             None => {
-                planted!(RefuseUnconfirmed, return Some(self.handle_unknown_store(node, heartbeat, orphaned_ranges)));
+                planted!(RejectStoreWithoutQuorum, return Some(self.handle_unknown_store(node, heartbeat, orphaned_ranges)));
                 let is_accepted =
                     self.confirm_leadership(PendingRequest::UnknownStore(ticket, node, heartbeat, orphaned_ranges));
                 (!is_accepted).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
@@ -278,12 +278,12 @@ impl Prophet {
         let members = self.members();
         let create = self.shards_to_create(id);
         let recover = self.recovery_orders_for(id);
-        let sought_shards = self.queried_shards();
+        let lost_quorum_shards = self.queried_shards();
         // Cap the version at the node's build, so that a node that was rolled back can still open its data directory.
         let data_dir_version = self.data_dir_version().min(build);
         let settings = self.settings();
         let orders =
-            StoreOrders { stores, members, create, recover, sought_shards, version, data_dir_version, settings };
+            StoreHeartbeatResponse { stores, members, create, recover, lost_quorum_shards, version, data_dir_version, settings };
         if served.is_empty() { ProphetReply::Store(orders) } else { ProphetReply::StoreWithServedKeys(orders, served) }
     }
 
@@ -294,7 +294,7 @@ impl Prophet {
         new.filter(|shard| !self.leader.view().shards.contains_key(&shard.id)).cloned().collect()
     }
 
-    fn handle_shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<ShardOrder> {
+    fn handle_shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<OperatorCommand> {
         let mut changed_shards = Vec::new();
         let mut orders = Vec::new();
         let mut merged = Vec::new();

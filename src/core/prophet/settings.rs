@@ -59,7 +59,7 @@ impl Prophet {
             .stores
             .get(&store.id)
             .map_or(store.heartbeat_interval(), |report| report.info.heartbeat_interval());
-        planted!(IgnorePromise, let announced_interval = self.store_heartbeat_interval());
+        planted!(IgnoreReportedHeartbeatInterval, let announced_interval = self.store_heartbeat_interval());
         meta.settings().max_store_down_time.max(announced_interval.saturating_mul(HEARTBEATS_IN_DOWN_TIME))
     }
 

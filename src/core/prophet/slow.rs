@@ -73,7 +73,7 @@ impl Prophet {
             .slow_detector
             .next_transfer_at
             .max(self.leader.view().leader_since + LEADER_TRANSFER_INTERVAL / 2);
-        planted!(HandBackAtOnce, let earliest_transfer = self.leader.view().slow_detector.next_transfer_at);
+        planted!(TransferProphetLeaderAtOnce, let earliest_transfer = self.leader.view().slow_detector.next_transfer_at);
         let Some((own, ..)) = own.filter(|_| self.now >= earliest_transfer) else { return };
         let voters = self.group.voters();
         let fit = self.group.status().caught_up;

@@ -61,7 +61,7 @@ impl Prophet {
             return None;
         }
         let is_drained = old.state == StoreState::Draining;
-        planted!(RefillEndsDrain, let is_drained = false);
+        planted!(ReplacementStoreEndsDrain, let is_drained = false);
         Some(if is_drained { StoreState::Draining } else { StoreState::Up })
     }
 

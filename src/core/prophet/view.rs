@@ -221,7 +221,7 @@ impl ClusterView {
         }
         self.update_loads(&heartbeat, u64::wrapping_add);
         if let Some(before) = self.shards.insert(id, heartbeat) {
-            planted!(WeighTheGone, let before = {
+            planted!(CountLoadOfRemovedReplica, let before = {
                 let mut before = before;
                 before.route.shard.peers.retain(|peer| self.shards[&id].route.shard.peer(peer.replica).is_some());
                 before
@@ -327,7 +327,7 @@ impl ClusterView {
     /// several.
     pub fn is_alive(&self, store: StoreId, now: Instant) -> bool {
         let report = self.stores.get(&store);
-        report.is_some_and(|report| now.since(report.received_at) <= report.info.silence_max())
+        report.is_some_and(|report| now.since(report.received_at) <= report.info.heartbeat_timeout())
     }
 }
 

@@ -29,7 +29,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 pub(crate) use group::PrefetchOutcome;
 pub(crate) use group::keeps_live_majority;
-pub use group::{Fork, Group, GroupReady, Outgoing, SnapshotVerdict, Status, TimestampedEntry};
+pub use group::{LogDivergence, Group, GroupReady, Outgoing, SnapshotVerdict, Status, TimestampedEntry};
 pub use log::unapplied_commands;
 pub use row::ApplyState;
 pub(crate) use windows::{SEND_WINDOW_MIN, SendWindows};
@@ -75,7 +75,7 @@ pub trait Machine: Sized + Send + 'static {
     }
 
     /// Returns the shard whose key range the encoded command would take over, as a merge does. The group applies such a
-    /// command only after the store has confirmed with [`Group::grant_claim`] that the range is free.
+    /// command only after the store has confirmed with [`Group::grant_range_claim`] that the range is free.
     fn claimed_shard(&self, _command: &[u8]) -> Option<Shard> {
         None
     }

@@ -17,7 +17,7 @@ impl KvMachine {
     /// Applies [`super::Command::SetClock`]. The command changes no key, so it needs no epoch check and also applies to
     /// a shard that is frozen for a merge.
     pub(super) fn set_clock(&mut self, time: u64, ends_outage: bool, wall: Option<WallTime>) -> Reply {
-        planted!(OutageAgesIds, let ends_outage = false);
+        planted!(OutageExpiresWriteIds, let ends_outage = false);
         let clock = self.clock.get_or_insert_default();
         if ends_outage {
             clock.outage_millis += time.saturating_sub(self.time);
@@ -36,7 +36,7 @@ impl KvMachine {
 
     /// Returns whether the replicated offsets between shard time and Unix time are still accurate, given that the
     /// voters' clocks show `wall` at shard time `time`.
-    pub(crate) fn offsets_match(&self, time: u64, wall: WallTime) -> bool {
+    pub(crate) fn wall_clock_offsets_match(&self, time: u64, wall: WallTime) -> bool {
         let Some(ClockState { earliest_offset: Some(low), latest_offset: Some(high), .. }) = self.clock else {
             return false;
         };
@@ -52,7 +52,7 @@ impl KvMachine {
 
     /// Returns whether the offsets between shard time and Unix time are known. A new leader needs them to measure how
     /// long the shard was down.
-    pub(crate) fn has_offsets(&self) -> bool {
+    pub(crate) fn has_wall_clock_offsets(&self) -> bool {
         self.offset_max().is_some()
     }
 
@@ -157,6 +157,6 @@ mod tests {
         machine.set_clock(5000, true, Some(agreed(UNIX)));
         machine.set_clock(6000, true, None);
         assert_eq!((machine.shard_time_at(agreed(UNIX + 60_000)), machine.unix_millis_upper_bound(6000)), (0, None));
-        assert!(!machine.offsets_match(6000, agreed(UNIX + 1000)));
+        assert!(!machine.wall_clock_offsets_match(6000, agreed(UNIX + 1000)));
     }
 }

@@ -62,7 +62,7 @@ impl KvMachine {
 /// Returns the version of a corrupt value, from the first bytes of the row that the B-tree keeps. Returns `None` if the
 /// row's header is longer than those bytes. A plain write then cannot replace the value, since it would have to read
 /// the header.
-pub fn readable_version(corrupt: &CorruptValue) -> Option<u64> {
+pub fn version_of_corrupt_value(corrupt: &CorruptValue) -> Option<u64> {
     let summary = corrupt.visible_summary();
     let (row, _) = Row::decode_header(&summary.prefix[..summary.prefix.len().min(summary.bytes)]).ok()?;
     Some(row.content?.version)

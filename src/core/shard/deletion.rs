@@ -32,7 +32,7 @@ impl KvMachine {
     #[inline]
     fn tombstone_revision(&self, key: &[u8]) -> Option<u64> {
         let deleted = self.range_state.as_ref()?.tombstones.iter().rev().find(|deleted| deleted.range.contains(key))?;
-        planted!(SweepNewer, return Some(u64::MAX));
+        planted!(RangeDeleteRemovesNewerValues, return Some(u64::MAX));
         Some(deleted.revision)
     }
 

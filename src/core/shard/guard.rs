@@ -336,7 +336,7 @@ impl Row {
 
 /// The parameters that determine which locks and expired values a linearizable read must wait for.
 #[derive(Clone, Copy)]
-pub(crate) struct ReadStart {
+pub(crate) struct LinearizableReadBounds {
     /// The read must not return a value that expires before this shard time.
     pub expiry_cutoff: u64,
     /// The transaction that the read has already waited for at its key. Any other lock on that key was taken after the
@@ -406,7 +406,7 @@ impl GuardedRow {
 
     /// Returns the key's state for a linearizable read: a get, a scan or a watch's list.
     #[inline]
-    pub fn current(self, start_of_read: ReadStart) -> CurrentValue {
+    pub fn current(self, start_of_read: LinearizableReadBounds) -> CurrentValue {
         let expired = self.expiry_before(start_of_read.expiry_cutoff);
         let Row { content, lock, .. } = self.row;
         let Some(lock) = lock else {
@@ -416,7 +416,7 @@ impl GuardedRow {
             };
         };
         let may_write = lock.reserved_version.is_some();
-        planted!(ReadPastHold, let may_write = false);
+        planted!(ReadIgnoresLock, let may_write = false);
         // A lock that was taken before the read began blocks the read, since its transaction may already have been
         // acknowledged. A lock that was taken later does not.
         let is_later = start_of_read.waited_for.is_some_and(|id| id != lock.owner.id);
@@ -454,7 +454,7 @@ impl GuardedRow {
     ) -> ObservedKey {
         let is_overdue = self.expiry_before(overdue).is_some();
         let is_in_doubt = is_overdue || self.row.writer().is_some();
-        planted!(LookPastHold, let is_in_doubt = is_overdue);
+        planted!(ReadOnlyTxnIgnoresLocks, let is_in_doubt = is_overdue);
         ObservedKey {
             found: self.row.content.as_ref().map(|content| content.to_read_result(time, needs_value)),
             expires_at_ms: self.row.unix_expiry(),

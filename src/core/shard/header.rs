@@ -36,7 +36,7 @@ impl RowHeader {
             RowPreview::Summary(ValueSummary { prefix, bytes, hash }) => {
                 match Row::decode_header(&prefix[..prefix.len().min(bytes)]) {
                     Ok((row, header_bytes)) => {
-                        planted!(CountHeadOfLong, let header_bytes = 0);
+                        planted!(CountRowHeaderAsValue, let header_bytes = 0);
                         let stats = ShardStats { bytes: (key.len() + bytes - header_bytes) as u64, checksum: hash };
                         return Ok(RowHeader { row, stats, bytes });
                     }

@@ -211,7 +211,7 @@ impl KvMachine {
 
     /// Returns an upper bound for the revision at which `key` was last removed.
     pub(super) fn last_removal_revision(&self, key: &[u8]) -> u64 {
-        planted!(IgnoreRemovals, return 0);
+        planted!(MissCreateAndDeleteBetweenReads, return 0);
         self.removals.last_removal_revision(key)
     }
 

@@ -68,7 +68,7 @@ impl Machine for KvMachine {
         }
         let Command::Absorb { right, .. } = decode(command).ok()? else { return None };
         let right = KvMachine::decode(&right.machine).ok()?.shard;
-        planted!(VoidAbsorbEvicts, return Some(right));
+        planted!(NoOpMergeDestroysReplicas, return Some(right));
         self.may_absorb(&right).then_some(right)
     }
 
@@ -167,11 +167,11 @@ impl Machine for KvMachine {
 }
 
 fn row_access_of_write(write: &Write) -> RowAccess {
-    match (write.id.filter(|id| id.is_kept_in_row()), write.when, &write.edit) {
+    match (write.id.filter(|id| id.is_stored_in_key_row()), write.when, &write.edit) {
         (Some(_), When::Always, _) => RowAccess::Reads,
         // Storing the write id rewrites the whole row, even if the condition fails and the value is unchanged.
         (Some(_), ..) => RowAccess::Copies,
-        _ if write.detail == WriteDetail::OldValue || write.edit.copies_old() => RowAccess::Copies,
+        _ if write.detail == WriteDetail::OldValue || write.edit.may_copy_old_value() => RowAccess::Copies,
         (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowAccess::Replaces,
         _ => RowAccess::Reads,
     }

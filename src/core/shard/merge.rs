@@ -51,21 +51,21 @@ impl KvMachine {
         // A right neighbour with the same start key but a higher id must have been split off after the merge.
         let is_split_again = self.shard.range.end == right.range.start
             && self.range_state.as_ref().is_some_and(|state| state.right_neighbour > right.id);
-        planted!(IgnoreNext, let is_split_again = false);
+        planted!(RepeatMergeAfterSplit, let is_split_again = false);
         self.shard.epoch.version > right.epoch.version
             && (self.shard.range.contains(&right.range.start) || is_split_again)
     }
 
     /// Returns the response to a right neighbour that has been merged into this shard: whether all members of this
     /// shard have applied the merge. The neighbour keeps its replicas until they have.
-    pub(crate) fn absorbed_response(&self) -> RangeReply {
+    pub(crate) fn merge_status_response(&self) -> RangeReply {
         if self.has_unconfirmed_merge() { RangeReply::Unconfirmed } else { RangeReply::Done }
     }
 
     /// Returns whether an `Absorb` command would merge `right` into this shard in the current state.
     pub(super) fn may_absorb(&self, right: &Shard) -> bool {
         let is_frozen = self.is_frozen();
-        planted!(FrozenAbsorbs, let is_frozen = false);
+        planted!(FrozenShardAbsorbsNeighbour, let is_frozen = false);
         let is_next = self.shard.range.end == right.range.start && !right.range.start.is_empty();
         is_next && !is_frozen && !self.has_absorbed(right)
     }
@@ -80,13 +80,13 @@ impl KvMachine {
             let has_key = self.shard.range.contains(&right.shard.range.start);
             let is_done = !self.is_frozen() && (has_key || self.has_absorbed(&right.shard));
             return Ok(if is_done {
-                Reply::Range(self.absorbed_response())
+                Reply::Range(self.merge_status_response())
             } else {
                 Reply::StaleEpoch(self.shard.clone())
             });
         }
         probe!(SplitsAndMerges, right.time > 0 && !frozen.rows.is_empty(), "a shard with rows and a time is merged");
-        planted!(AbsorbWithoutTime, let time = 0);
+        planted!(MergeUsesStaleClock, let time = 0);
         self.advance_time(time);
         let own = self.shard.epoch;
         let other = right.shard.epoch;
@@ -94,18 +94,18 @@ impl KvMachine {
             Epoch { conf_ver: own.conf_ver.max(other.conf_ver), version: own.version.max(other.version) + 1 };
         planted!(MergeLowVersion, self.shard.epoch.version = own.version + 1);
         self.shard.range.end.clone_from(&right.shard.range.end);
-        planted!(MergeLosesRevision | MergeLosesFence, keep before = (self.revision, self.txn_fence));
+        planted!(MergeLosesRevision | MergeForgetsAbortedTxns, keep before = (self.revision, self.txn_fence));
         self.revision = self.revision.max(right.revision);
         self.txn_fence = self.txn_fence.max(right.txn_fence);
         planted!(MergeLosesRevision, self.revision = before.0);
-        planted!(MergeLosesFence, self.txn_fence = before.1);
+        planted!(MergeForgetsAbortedTxns, self.txn_fence = before.1);
         (self.removals, self.prepared_split) = (RecentRemovals::since(self.revision), None);
         self.commits.mark_untracked_up_to(right.revision);
         let state = self.range_state_mut();
         state.has_unconfirmed_merge = true;
-        planted!(MergeKeepsNext, keep next = state.right_neighbour);
+        planted!(MergeKeepsOldNeighbour, keep next = state.right_neighbour);
         state.right_neighbour = right.range_state.as_ref().map(|state| state.right_neighbour).unwrap_or_default();
-        planted!(MergeKeepsNext, state.right_neighbour = next);
+        planted!(MergeKeepsOldNeighbour, state.right_neighbour = next);
         self.stats = self.stats.plus(right.stats);
         self.absorb_clock(&right);
         let old_service_time = right.service_time();
@@ -124,12 +124,12 @@ impl KvMachine {
             self.replace_row(key, before, &row, ChangeCause::Merge, batch);
         }
         self.events.push(Event::Absorbed { left: self.shard.clone(), right: right.shard, revision: right.revision });
-        Ok(Reply::Range(self.absorbed_response()))
+        Ok(Reply::Range(self.merge_status_response()))
     }
 
     /// Applies `ConfirmMerge`: records that all members have applied the merge that produced `epoch_version`.
     pub(super) fn confirm_merge(&mut self, epoch_version: u64) -> Reply {
-        planted!(ConfirmAnyVersion, let epoch_version = self.shard.epoch.version);
+        planted!(ReuseMergeConfirmation, let epoch_version = self.shard.epoch.version);
         if epoch_version == self.shard.epoch.version {
             self.range_state_mut().has_unconfirmed_merge = false;
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     KvMachine, VersionedValue,
-    guard::{CurrentValue, NotOwned, ReadStart, ShardView},
+    guard::{CurrentValue, NotOwned, LinearizableReadBounds, ShardView},
     txn::READ_BYTES_PER_COMMAND_MAX,
 };
 use crate::{
@@ -43,7 +43,7 @@ enum LockStop {
 pub(crate) struct BlockingLock(pub Bytes, pub LockOwner);
 
 /// The reason why a read cannot be served from the replica's current state.
-pub(crate) enum ReadObstacle {
+pub(crate) enum ReadBlocker {
     /// The shard does not own the key.
     NotOwned,
     /// These keys have expired, at the given shard times, but their removal is not applied yet. An empty list means
@@ -64,7 +64,7 @@ pub(crate) fn read_for_txn(
     keys: &[(Bytes, bool)],
     newest: &KvMachine,
     (time, overdue): (u64, u64),
-) -> Result<Result<Vec<ObservedKey>, ReadObstacle>, EngineError> {
+) -> Result<Result<Vec<ObservedKey>, ReadBlocker>, EngineError> {
     let mut observed = Vec::with_capacity(keys.len());
     let mut bytes = 0;
     for (key, needs_value) in keys {
@@ -76,7 +76,7 @@ pub(crate) fn read_for_txn(
             break;
         }
     }
-    Ok(if observed.is_empty() { Err(ReadObstacle::NotOwned) } else { Ok(observed) })
+    Ok(if observed.is_empty() { Err(ReadBlocker::NotOwned) } else { Ok(observed) })
 }
 
 /// Reads a page of about `bytes_max` bytes for an export, starting at `from`. `on_expiry` is called with the page index
@@ -110,15 +110,15 @@ pub(crate) fn scan(
     range: &KeyRange,
     order: Order,
     limits: (usize, usize),
-    since: ReadStart,
+    since: LinearizableReadBounds,
     (detail, time): (ScanDetail, u64),
-    is_part: bool,
-) -> Result<Result<OpResult, ReadObstacle>, EngineError> {
+    is_verifiable: bool,
+) -> Result<Result<OpResult, ReadBlocker>, EngineError> {
     if detail == ScanDetail::Size {
         let size = shard.size(range, limits)?;
         return Ok(size
             .map(|(bytes, next)| OpResult::Counted { keys: bytes, next })
-            .map_err(|_| ReadObstacle::NotOwned));
+            .map_err(|_| ReadBlocker::NotOwned));
     }
     let machine = shard.machine_serving(&range.start)?;
     let convert = |content: VersionedValue| match machine {
@@ -136,11 +136,11 @@ pub(crate) fn scan(
             Page { next: page.next.filter(|next| *next != page.end), ..page }
         });
         let Page { rows, next, end } = page;
-        if order == Order::Descending && range.reaches_beyond(&end) {
+        if order == Order::Descending && range.extends_past(&end) {
             return OpResult::Range(RangeReply::Next(end));
         }
         match detail {
-            ScanDetail::Values | ScanDetail::Keys | ScanDetail::Timed if is_part => {
+            ScanDetail::Values | ScanDetail::Keys | ScanDetail::Timed if is_verifiable => {
                 let revision = revision.filter(|_| lock != Some(LockStop::ReadPastLock));
                 OpResult::Range(RangeReply::Part { rows, next, revision, ends_at_lock: lock.is_some() })
             }
@@ -156,12 +156,12 @@ pub(crate) fn list_for_watch(
     shard: &ShardView,
     range: &KeyRange,
     limits: (usize, usize),
-    since: ReadStart,
+    since: LinearizableReadBounds,
     time: u64,
-) -> Result<Result<RangeReply, ReadObstacle>, EngineError> {
-    let Some(machine) = shard.machine_serving(&range.start)? else { return Ok(Err(ReadObstacle::NotOwned)) };
+) -> Result<Result<RangeReply, ReadBlocker>, EngineError> {
+    let Some(machine) = shard.machine_serving(&range.start)? else { return Ok(Err(ReadBlocker::NotOwned)) };
     let revision = machine.revision;
-    planted!(ListAhead, let revision = revision + 1);
+    planted!(WatchListingReportsLaterRevision, let revision = revision + 1);
     let listed = |rows, next: Option<Bytes>| RangeReply::Listed {
         rows,
         next: next.filter(|next| range.contains(next)),
@@ -184,8 +184,8 @@ pub(crate) fn is_span_unchanged(
     shard: &ShardView,
     span: &Span,
     has_no_changes: impl FnOnce() -> bool,
-) -> Result<Result<bool, ReadObstacle>, EngineError> {
-    let Some(machine) = shard.machine_serving(&span.range.start)? else { return Ok(Err(ReadObstacle::NotOwned)) };
+) -> Result<Result<bool, ReadBlocker>, EngineError> {
+    let Some(machine) = shard.machine_serving(&span.range.start)? else { return Ok(Err(ReadBlocker::NotOwned)) };
     if !machine.shard().range.covers(&span.range) {
         probe!(Reads, "a split divides a part of a scan before its check");
         return Ok(Ok(false));
@@ -201,7 +201,7 @@ pub(crate) fn is_span_unchanged(
     planted!(CheckIgnoresLocks, return Ok(Ok(true)));
     // The search for locks needs no row limit: the range fit into one page when it was scanned, and only lock rows have
     // been added to it since.
-    let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else { return Ok(Err(ReadObstacle::NotOwned)) };
+    let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else { return Ok(Err(ReadBlocker::NotOwned)) };
     probe!(Reads, !locked.is_empty(), "the check of a scan finds a new lock");
     Ok(Ok(locked.is_empty()))
 }
@@ -215,10 +215,10 @@ fn current_page<T>(
     range: &KeyRange,
     order: Order,
     (rows_max, bytes_max): (usize, usize),
-    since: ReadStart,
+    since: LinearizableReadBounds,
     detail: ScanDetail,
     convert: impl Fn(VersionedValue) -> T,
-) -> Result<Result<PageAndLock<T>, ReadObstacle>, EngineError> {
+) -> Result<Result<PageAndLock<T>, ReadBlocker>, EngineError> {
     let mut rows = Vec::new();
     let mut obstacle = None;
     let mut key_past_lock = None;
@@ -228,7 +228,7 @@ fn current_page<T>(
             return false;
         }
         let is_first = || order.begins_with(range, key);
-        let content = match row.current(ReadStart { waited_for: since.waited_for.filter(|_| is_first()), ..since }) {
+        let content = match row.current(LinearizableReadBounds { waited_for: since.waited_for.filter(|_| is_first()), ..since }) {
             CurrentValue::Free(content) => content,
             CurrentValue::BeforeLock(content) => {
                 key_past_lock = Some(key.clone());
@@ -251,9 +251,9 @@ fn current_page<T>(
         rows.extend(content.map(|content| (key.clone(), convert(content))));
         true
     })?;
-    let Ok((next, end)) = scanned else { return Ok(Err(ReadObstacle::NotOwned)) };
+    let Ok((next, end)) = scanned else { return Ok(Err(ReadBlocker::NotOwned)) };
     Ok(match obstacle {
-        Some((key, CurrentValue::Locked(owner))) => Err(ReadObstacle::Locked(Box::new(BlockingLock(key, owner)))),
+        Some((key, CurrentValue::Locked(owner))) => Err(ReadBlocker::Locked(Box::new(BlockingLock(key, owner)))),
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
         // If the page's only key was locked after the scan began, the page has the value from before the lock, which
         // may be older than the rest of the view. Always set `next` then. Without it, the page would claim to be an
@@ -271,9 +271,9 @@ fn expired_keys(
     range: &KeyRange,
     order: Order,
     bytes_max: usize,
-    since: ReadStart,
+    since: LinearizableReadBounds,
     detail: ScanDetail,
-) -> Result<ReadObstacle, EngineError> {
+) -> Result<ReadBlocker, EngineError> {
     let mut keys = Vec::new();
     let mut rows = 0;
     let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
@@ -283,7 +283,7 @@ fn expired_keys(
         rows += 1;
         rows < EXPIRED_ROWS_MAX.get()
     })?;
-    Ok(scanned.map_or(ReadObstacle::NotOwned, |_| ReadObstacle::Expired(keys)))
+    Ok(scanned.map_or(ReadBlocker::NotOwned, |_| ReadBlocker::Expired(keys)))
 }
 
 /// Returns a short key at which a scan can resume after `key`, which is the only row in the range. If no part of the

@@ -44,7 +44,7 @@ impl KvMachine {
         planted!(DropEpochCheck, let is_stale = false);
         let is_prepared = self.prepared_split.as_ref().is_some_and(|preparation| preparation.shard == shard);
         let is_merging = self.is_frozen() || self.has_unconfirmed_merge();
-        planted!(SplitWhileGrown, let is_merging = self.is_frozen());
+        planted!(SplitBeforeMergeIsConfirmed, let is_merging = self.is_frozen());
         if is_stale || is_merging || !is_prepared || replicas.len() != self.shard.peers.len() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
@@ -70,7 +70,7 @@ impl KvMachine {
         }
         .reset_recent_history();
         planted!(LoseRevision, right = KvMachine { revision: 0, ..right }.reset_recent_history());
-        planted!(SplitLosesFence, right.txn_fence = 0);
+        planted!(SplitForgetsAbortedTxns, right.txn_fence = 0);
         self.stats = left;
         self.shard.range.end = key.to_vec();
         self.shard.epoch.version += 1;
@@ -80,9 +80,9 @@ impl KvMachine {
                 right_neighbour: shard,
                 ..state.for_subrange(&self.shard.range)
             }));
-            planted!(SplitKeepsNext, self.range_state_mut().right_neighbour = state.right_neighbour);
+            planted!(SplitKeepsOldNeighbour, self.range_state_mut().right_neighbour = state.right_neighbour);
             let deleted = state.for_subrange(&right.shard.range);
-            planted!(SplitLosesDeleted, let deleted = RangeState::default());
+            planted!(SplitLosesRangeTombstones, let deleted = RangeState::default());
             right.range_state = Some(Box::new(RangeState { right_neighbour: state.right_neighbour, ..deleted }));
         }
         let right = if is_pinned { right.with_pinned_boundary() } else { right };

@@ -172,7 +172,7 @@ impl TxnApplier<'_> {
         // Store the write id without its `keeps_results` flag. A retry may come through a node with an older cluster
         // version, which does not set the flag, and the ids must still match.
         let keeps_results = id.is_some_and(WriteId::keeps_results);
-        let id = id.map(|id| id.keeping_results(false)).zip(Program::id_key_index(&keys).map(|index| keys[index].0));
+        let id = id.map(|id| id.with_stored_results(false)).zip(Program::write_id_key_index(&keys).map(|index| keys[index].0));
         let mut rows = PerKeyVec::with_capacity(keys.len());
         for &(key, key_use) in &keys {
             if !self.can_process(key) {
@@ -180,9 +180,9 @@ impl TxnApplier<'_> {
                 return Ok(Ok(TxnReply::DoesNotFit));
             }
             let loaded =
-                self.load_row(key, key_use.needs_value || id.is_some_and(|(id, id_key)| id_key == key && id.is_kept_in_row()))?;
+                self.load_row(key, key_use.needs_value || id.is_some_and(|(id, id_key)| id_key == key && id.is_stored_in_key_row()))?;
             let locked = loaded.locked_reply();
-            planted!(RunOverHold, let locked = None);
+            planted!(TxnIgnoresOtherLocks, let locked = None);
             if let Some(locked) = locked {
                 return Ok(Err(locked));
             }
@@ -227,7 +227,7 @@ impl TxnApplier<'_> {
         let locked_bytes = locked.iter().map(encoded_bytes).sum::<usize>();
         for ((loaded, later_bytes), Slot { change, .. }) in rows.iter_mut().zip(bytes_after).zip(own_slots) {
             let own_id = id.filter(|(_, id_key)| *id_key == loaded.key).map(|(id, _)| id);
-            if change.is_some() || own_id.is_some_and(WriteId::is_kept_in_row) {
+            if change.is_some() || own_id.is_some_and(WriteId::is_stored_in_key_row) {
                 let retry_record =
                     own_id.map_or(RetryRecord::Nothing, |id| RetryRecord::Branch(id, evaluated.conditions_held));
                 self.batch.set_source_part(later_bytes + locked_bytes + self.remaining_step_bytes);
@@ -239,7 +239,7 @@ impl TxnApplier<'_> {
         Ok(Ok(if locked.is_empty() {
             TxnReply::Evaluated(evaluated)
         } else {
-            TxnReply::Concluded(evaluated, slots.into_iter().map(settlement).collect())
+            TxnReply::EvaluatedAndCommitted(evaluated, slots.into_iter().map(settlement).collect())
         }))
     }
 
@@ -288,7 +288,7 @@ impl TxnApplier<'_> {
         if let Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, .. })) = outcome {
             self.record_commit(owner.id);
         }
-        if let Ok(TxnReply::Concluded(_, settlements)) = &outcome {
+        if let Ok(TxnReply::EvaluatedAndCommitted(_, settlements)) = &outcome {
             let effects: Settlements = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
             if !effects.is_empty() {
                 let lock = RowLock { owner: owner.clone(), reserved_version: None, effects: Some(effects) };
@@ -302,7 +302,7 @@ impl TxnApplier<'_> {
     /// resolving its locks.
     fn is_fenced(&self, id: TxnId) -> bool {
         let is_fenced = id.number <= self.machine.txn_fence;
-        planted!(IgnoreFence, let is_fenced = false);
+        planted!(RelockAbortedTxn, let is_fenced = false);
         probe!(Transactions, is_fenced, "an anchor is refused by the fence of its shard");
         is_fenced
     }
@@ -346,7 +346,7 @@ impl TxnApplier<'_> {
         let mut observed = Vec::with_capacity(rows.len());
         for (loaded, (_, key_use)) in rows.iter_mut().zip(&keys) {
             let must_lock = loaded.row.lock.is_none();
-            planted!(SkipReadHolds if !key_use.may_write && *loaded.key != owner.primary, let must_lock = false);
+            planted!(SkipReadLocks if !key_use.may_write && *loaded.key != owner.primary, let must_lock = false);
             if must_lock {
                 let lock = RowLock {
                     owner: owner.clone(),
@@ -370,7 +370,7 @@ impl TxnApplier<'_> {
     fn decide(&mut self, owner: LockOwner, settlements: Settlements) -> Result<TxnReply, EngineError> {
         let mut primary = self.load_row(&owner.primary, true)?;
         let is_locked = primary.is_locked_by(owner.id);
-        planted!(DecideWithoutAnchor, let is_locked = true);
+        planted!(CommitWithoutPrimaryLock, let is_locked = true);
         if !is_locked {
             probe!(Transactions, "a decision finds no anchor");
             return Ok(TxnReply::NoPrimaryLock);
@@ -424,7 +424,7 @@ impl TxnApplier<'_> {
             let ((id, effect), loaded) = (settlement(rest), self.load_row(key, true)?);
             let Some(lock) = loaded.row.lock.as_ref().filter(|lock| lock.owner.id == id) else { continue };
             let reserved = effect.filter(|effect| lock.reserved_version == Some(effect.version));
-            planted!(SettleAnyVersion, let reserved = effect);
+            planted!(ApplyWriteOverAnyLockVersion, let reserved = effect);
             if let Some(Effect { retry_record, .. }) = reserved
                 && let Some((id, is_done)) = retry_record.branch()
             {
@@ -510,7 +510,7 @@ fn apply_effect(
         None => {}
     }
     row.writes.remove_expired(service_time);
-    if let Some((id, is_done)) = retry_record.branch().filter(|(id, _)| id.is_kept_in_row()) {
+    if let Some((id, is_done)) = retry_record.branch().filter(|(id, _)| id.is_stored_in_key_row()) {
         let result = ConditionResult { is_done, version: row.content.as_ref().map(|content| content.version) };
         buckets::record_write_id(&mut row.writes, bucket, id, result, service_time);
     }

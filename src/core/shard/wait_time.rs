@@ -17,7 +17,7 @@ use crate::{
 #[inline]
 pub fn deduct_wait(op: &mut Op, waited: Duration) {
     let millis = waited.as_millis() as u64;
-    planted!(IgnoreWaits, let millis = 0);
+    planted!(TtlsIgnoreQueueTime, let millis = 0);
     if millis == 0 {
         return;
     }

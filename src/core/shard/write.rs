@@ -31,13 +31,13 @@ impl KvMachine {
         self.advance_time(time);
         let (Row { content: old, mut writes, lock, absolute_expiry }, stats) =
             self.load_row(&key, needs_value, batch)?;
-        planted!(WriteOverHold, keep ignored = lock.clone());
-        planted!(WriteOverHold, let lock = None);
+        planted!(WriteOverLock, keep ignored = lock.clone());
+        planted!(WriteOverLock, let lock = None);
         if let Some(lock) = &lock {
             probe!(Writes, "a write is applied to a held key");
             return Ok(Reply::Locked(key, lock.owner.clone()));
         }
-        planted!(WriteOverHold, let lock = ignored);
+        planted!(WriteOverLock, let lock = ignored);
         writes.remove_expired(self.service_time());
         match self.find_earlier_attempt(&key, id, &writes, batch)? {
             Ok(None) => {}
@@ -66,7 +66,7 @@ impl KvMachine {
         let result = ConditionResult { is_done, version: content.as_ref().map(|content| content.version) };
         let mut bucket = None;
         match id {
-            Some(id) if id.is_kept_in_row() => {
+            Some(id) if id.is_stored_in_key_row() => {
                 bucket = self.bucket_to_spill(&key, id, &writes, batch)?;
                 record_write_id(&mut writes, bucket.as_mut(), id, result, self.service_time());
             }
@@ -80,7 +80,7 @@ impl KvMachine {
             lock,
             absolute_expiry: if is_done { ttl.absolute_expiry(absolute_expiry) } else { absolute_expiry },
         };
-        if is_done || id.is_some_and(WriteId::is_kept_in_row) {
+        if is_done || id.is_some_and(WriteId::is_stored_in_key_row) {
             let stored = RowSummary::with_stats(stats, old.as_ref());
             self.replace_row(key, stored, &row, ChangeCause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
@@ -127,7 +127,7 @@ impl KvMachine {
                 before = self.load_row(&key, true, batch)?.0;
             }
             let is_locked = before.lock.is_some();
-            planted!(ExpireHeld, let is_locked = false);
+            planted!(ExpireLockedKey, let is_locked = false);
             // Skip a locked key. Releasing the lock reports the key's expiry to the leader again.
             if is_locked {
                 probe!(Writes, "the removal of an expired key meets a hold");
@@ -163,7 +163,7 @@ impl KvMachine {
 
 /// Returns whether the write's new row or its response may depend on the key's old value.
 pub(crate) fn needs_old_value(write: &Write) -> bool {
-    let keeps_row = write.id.is_some_and(WriteId::is_kept_in_row) && write.when != When::Always;
+    let keeps_row = write.id.is_some_and(WriteId::is_stored_in_key_row) && write.when != When::Always;
     !matches!(write.edit, Edit::Put(_) | Edit::Remove) || write.detail == WriteDetail::OldValue || keeps_row
 }
 

@@ -72,7 +72,7 @@ pub(super) fn delete_within_budget(
     batch: &mut Batch,
     budget: &mut Budget,
 ) -> Result<Option<Vec<u8>>, EngineError> {
-    planted!(SweepNeedsValue, batch.scan_previews(table, start, end)?.try_for_each(|row| row.map(drop))?);
+    planted!(CleanupFailsOnCorruptValue, batch.scan_previews(table, start, end)?.try_for_each(|row| row.map(drop))?);
     let lengths = batch.scan_previews(table, start, end)?.map(|row| match row {
         // This scan normally skips long values, but it reads the value of a locked row, which may be corrupt. Delete
         // such a row anyway.

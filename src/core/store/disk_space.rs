@@ -137,7 +137,7 @@ impl Store {
         let is_harmless = is_harmless
             || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. } | RangeOp::RaiseGeneration { .. }));
         let leaves_dedup_row = match op {
-            Op::Write(write) => write.id.is_some_and(|id| id.is_kept_in_row()),
+            Op::Write(write) => write.id.is_some_and(|id| id.is_stored_in_key_row()),
             _ => op.is_idempotent(),
         };
         let refused_from = if is_harmless || op.only_removes() && !leaves_dedup_row {
@@ -281,7 +281,7 @@ impl Store {
         // would make flushing impossible forever.
         let kept = self.disk.space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
         planted!(SnapshotLeavesOneFlush, let kept = kept.min(reserve / 4));
-        planted!(OverrateFlush, let kept = reserve / 4);
+        planted!(OverestimateFlushSpace, let kept = reserve / 4);
         let frees = new < own && self.disk.space.available >= kept + needed;
         probe!(DiskSpace, frees, "a follower on a full disk takes a snapshot that frees space");
         frees

@@ -71,7 +71,7 @@ fn without_value(change: &ChangeEvent) -> ChangeEvent {
 impl History {
     /// Creates an empty history for a replica whose rows are at `revision`.
     fn new(revision: u64) -> History {
-        planted!(OpenWithoutFloor, let revision = 0);
+        planted!(TrustEmptyWatchHistory, let revision = 0);
         History { changes: VecDeque::new(), floor: revision, floors: Vec::new() }
     }
 
@@ -155,7 +155,7 @@ impl History {
     /// above those changes.
     pub fn evict_up_to(&mut self, revision: u64) {
         while let Some(change) = self.changes.pop_front_if(|change| change.revision <= revision) {
-            planted!(TrimKeepsFloor, continue);
+            planted!(TrustTrimmedWatchHistory, continue);
             let raise = |floor: &mut u64| *floor = change.revision.max(*floor);
             raise(self.floor_revision_at(&change.key));
             if let ChangeKind::DeleteRange(_) = change.kind {
@@ -199,11 +199,11 @@ impl History {
     }
 
     fn merge(&mut self, start: &[u8], revision: u64) {
-        planted!(MergeRaisesFloors, self.floor = self.floor.max(revision));
+        planted!(MergeDiscardsWatchHistory, self.floor = self.floor.max(revision));
         if self.floors.len() == RANGE_FLOORS_MAX.get() {
             self.floor = self.floor.max(self.floors.remove(0).1);
         }
-        planted!(MergeWithoutFloor, let revision = 0);
+        planted!(TrustWatchHistoryAfterMerge, let revision = 0);
         self.floors.push((start.to_vec(), revision));
     }
 
@@ -234,7 +234,7 @@ impl Histories {
 
     /// Discards the histories and starts new ones at `revision`, after a raft snapshot was installed.
     pub fn reset(&mut self, revision: u64, is_backup_active: bool) {
-        planted!(SnapshotKeepsFloor, return self.open(revision, is_backup_active));
+        planted!(SnapshotKeepsWatchHistory, return self.open(revision, is_backup_active));
         *self = Histories::default();
         self.open(revision, is_backup_active);
     }

@@ -11,10 +11,10 @@ use crate::{
     raft::GroupConfig,
     types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId, TraceEvent},
     wire::{
-        Activity, BoundaryOrder, Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep,
+        Activity, SplitOrMergeCommand, Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep,
         DataReply, DataRequest, DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongLock,
-        MembershipQuery, Poll, RaftMessage, RangeReply, Removal, RepairState, ServedKeys, ShardHeartbeat, ShardOrder,
-        SnapshotAck, SnapshotChunk, SpanUpdate, StoreHealthReport, StoreOrders,
+        MembershipQuery, Poll, RaftMessage, RangeReply, Removal, RepairState, OrphanedKeysServed, ShardHeartbeat, OperatorCommand,
+        SnapshotAck, SnapshotChunk, SpanUpdate, StoreHealthReport, StoreHeartbeatResponse,
     },
 };
 
@@ -23,7 +23,7 @@ use crate::{
 pub struct CorruptionStatus {
     /// Whether the value can still be repaired from another replica.
     pub repair_state: RepairState,
-    /// Whether a plain write can replace the value without reading it. See [`crate::shard::readable_version`].
+    /// Whether a plain write can replace the value without reading it. See [`crate::shard::version_of_corrupt_value`].
     pub can_overwrite: bool,
 }
 
@@ -48,9 +48,9 @@ pub enum Input {
         request: DataRequest,
     },
     /// Prophet's response to the store heartbeat: the cluster settings, and the replicas to create or recover.
-    StoreOrders(StoreOrders),
+    StoreHeartbeatResponse(StoreHeartbeatResponse),
     /// Prophet's response to the shard heartbeats: membership changes and leadership transfers to execute.
-    ShardOrders(Vec<ShardOrder>),
+    ShardOrders(Vec<OperatorCommand>),
     /// Prophet's response to [`Send::RequestSplitIds`].
     SplitIds {
         /// The shard to split.
@@ -65,7 +65,7 @@ pub enum Input {
     RemovedByProphet(Removal),
     /// Prophet reports that other replicas serve these keys, so the store can delete the rows that it kept for them
     /// from former replicas.
-    OrphansServed(Vec<ServedKeys>),
+    OrphansServed(Vec<OrphanedKeysServed>),
     /// A liveness message from another store.
     Alive {
         /// The sending store.
@@ -121,7 +121,7 @@ pub enum Input {
     /// A long-poll request for key changes, which a node sends on behalf of its watch clients.
     Poll(Ticket, Box<Poll>),
     /// Prophet's split and merge orders, in response to [`Send::Activity`].
-    BoundaryOrders(Vec<BoundaryOrder>),
+    BoundaryOrders(Vec<SplitOrMergeCommand>),
     /// The result of a [`Send::Absorb`] call.
     AbsorbResponse {
         /// The frozen shard that is being merged.

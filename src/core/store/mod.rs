@@ -93,7 +93,7 @@ use self::{
 use crate::{
     engine::{EngineError, Table, View},
     invariant::invariant,
-    raft::{ApplyState, Fork, Group, Refused, SendWindows},
+    raft::{ApplyState, LogDivergence, Group, Refused, SendWindows},
     shard::{Command, KvMachine},
     types::{ClusterVersion, Incarnation, Rng, ShardId, ShardRoute, StaleMessage, StoreId, TraceEvent},
 };
@@ -154,7 +154,7 @@ struct DiskState {
     corruption: corruption::CorruptionTracker,
     throttle: Throttle,
     /// Evidence of the first diverged raft log that any replica has detected.
-    fork: Option<Fork>,
+    fork: Option<LogDivergence>,
 }
 
 /// What a store last reported to its node, and when its next heartbeats to Prophet are due.
@@ -204,7 +204,7 @@ impl Store {
 
     /// Returns the evidence of a diverged raft log, if a replica has detected one. The node must then exit, because the
     /// logs of other replicas may have diverged unnoticed.
-    pub fn fork(&self) -> Option<Fork> {
+    pub fn fork(&self) -> Option<LogDivergence> {
         self.disk.fork
     }
 

@@ -62,12 +62,12 @@ impl Store {
             Input::ChunkAck(ack) => self.on_chunk_ack(ack),
             Input::Request { ticket, request, .. } => self.handle_request(ticket, request),
             Input::Rescan(ticket, request) => self.rescan(ticket, *request),
-            Input::StoreOrders(orders) => {
+            Input::StoreHeartbeatResponse(orders) => {
                 self.record_store_names(&orders.stores);
                 self.record_cluster_version(orders.version);
                 self.apply_settings(*orders.settings);
                 orders.create.into_iter().for_each(|shard| self.create_first_replica(shard));
-                self.jobs.recoveries.set_shards_without_quorum(orders.sought_shards);
+                self.jobs.recoveries.set_shards_without_quorum(orders.lost_quorum_shards);
                 orders.recover.into_iter().for_each(|recovery| self.recover(recovery));
             }
             Input::ShardOrders(orders) => self.execute_orders(orders),
@@ -346,7 +346,7 @@ impl Store {
                     self.reports.status.mark_dirty(shard);
                 }
                 self.turn.in_batch.push(shard);
-                let awaits_merge_keys = group.pending_claim().is_some();
+                let awaits_merge_keys = group.pending_range_claim().is_some();
                 let miss = group.take_cache_miss();
                 let log_miss = group.take_log_miss();
                 if group.stalled_key().is_some() {

@@ -222,7 +222,7 @@ impl Transport {
 
     /// Records whether `node`, which is at the other end of the outbound connection to `address`, is the expected peer.
     /// If not, the connection is closed, so that the host name is resolved again for the next envelope.
-    pub fn judge_peer(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {
+    pub fn record_peer_verdict(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {
         let must_close =
             lock(&self.shared.failures).record_verdict(self.shared.env.now(), channel, address, node, verdict);
         if let Some(outbox) = self.shared.existing_outbox(channel, address).filter(|_| must_close) {

@@ -119,7 +119,7 @@ impl DiskRequestHandler {
             // page makes the node exit. This node may hold the last intact copy of the value, and it cannot abandon its
             // files until the requester has repaired that value.
             let has_corrupt_file = self.disk_state.has_corrupt_file();
-            planted!(MissCopyBehindDamage, let has_corrupt_file = false);
+            planted!(MissCopyBehindCorruptPage, let has_corrupt_file = false);
             if has_corrupt_file {
                 match self
                     .disk_state

@@ -229,7 +229,7 @@ impl DataDirKeeper {
             action => {
                 let Identity { cluster, store, .. } = context.identity.get();
                 let surveyor = ClusterSurveyor { router: context.router.clone(), cluster, store };
-                planted!(RefillNeedsStore, let store = context.router.store());
+                planted!(QuarantineNeedsOpenStore, let store = context.router.store());
                 // Set the store id, because the corruption may have kept the store from opening, and a router without a
                 // store does not call Prophet.
                 context.router.set_store(store, cluster);

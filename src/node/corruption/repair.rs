@@ -23,7 +23,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     engine::{CorruptValue, Engine, EngineError, Table, View},
-    shard::readable_version,
+    shard::version_of_corrupt_value,
     store::{self, CorruptionStatus, StoredReplica, incoming_snapshot_ranges, stored_replicas},
 };
 use matrixkv_env::{BlockingPool, Channel, within};
@@ -370,7 +370,7 @@ impl Repairer {
         let corrupt = |PendingRepair { value, repair_state, .. }: &PendingRepair| {
             (
                 value.key.clone(),
-                CorruptionStatus { repair_state: *repair_state, can_overwrite: readable_version(value).is_some() },
+                CorruptionStatus { repair_state: *repair_state, can_overwrite: version_of_corrupt_value(value).is_some() },
             )
         };
         let all: BTreeMap<_, _> = self.pending.values().map(corrupt).collect();
@@ -426,7 +426,7 @@ fn has_newer_shard<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iter
 /// conditional on the row's version, so it spares a key that a client has overwritten since. If the version is
 /// unreadable too, the condition fails, but the leader removes the row once applying this write stalls on it.
 fn delete_lost_key(context: &Context, value: &CorruptValue) {
-    let when = When::Version(readable_version(value).unwrap_or(u64::MAX));
+    let when = When::Version(version_of_corrupt_value(value).unwrap_or(u64::MAX));
     let router = context.router.clone();
     let write = Write { when, ..Write::plain(value.key.clone(), Edit::Remove) };
     // Ignore the result, because the deletion is retried for as long as the value is listed.

@@ -204,7 +204,7 @@ async fn query_peers(
     }
     // Stop here if the responses so far already forbid restoring this store. The next request identifies itself as the
     // quarantined data directory, which should not contact the cluster needlessly.
-    if evidence.objection_to_store().is_some() {
+    if evidence.reason_store_cannot_rejoin().is_some() {
         return Ok(());
     }
     let data_dir_client = OfflineClient::connect_as(env, config, own).await?;

@@ -166,7 +166,7 @@ impl DataDir {
         let engine = dir.engine.clone();
         let disk = env.shared_disk();
         let path = config.dir_data.join(STORE_FILE);
-        env.offload(move || migrate::raise_format(&engine, &*disk, &path)).await?;
+        env.offload(move || migrate::upgrade_file_format(&engine, &*disk, &path)).await?;
         Ok(dir)
     }
 

@@ -7,7 +7,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     fencing::{FenceReason, IgnoreReason},
-    raft::Fork,
+    raft::LogDivergence,
 };
 
 use crate::{NodeError, router::AddressBook};
@@ -68,7 +68,7 @@ pub(crate) fn fenced_error(config: &Config, fence_reason: FenceReason, witness: 
 
 /// Returns the exit error for a node that has committed a different raft entry than its leader has at the same index.
 /// This finding is not persisted, so every start compares the logs again.
-pub(crate) fn forked_log_error(config: &Config, Fork { shard, index }: Fork) -> NodeError {
+pub(crate) fn forked_log_error(config: &Config, LogDivergence { shard, index }: LogDivergence) -> NodeError {
     let dir = config.dir_data.display().to_string();
     let group = if shard == ShardId::METADATA { "Prophet".into() } else { shard.to_string() };
     NodeError::Identity(format!(

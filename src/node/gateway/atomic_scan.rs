@@ -200,7 +200,7 @@ impl Gateway {
             let Some((found, parts)) = self.collect_parts(ranges, selection, &mut rounds, round == 0).await? else {
                 break;
             };
-            planted!(JoinUnchecked, return Ok(Some(found)));
+            planted!(ScanSkipsPageValidation, return Ok(Some(found)));
             if matches!(&parts[..], [] | [CollectedPage { is_atomic: true, .. }]) {
                 return Ok(Some(found));
             }

@@ -33,7 +33,7 @@ impl Gateway {
         self.check_keys(keys.iter().map(|(key, _)| (key, false)), KEYS_MAX)?;
         reject_reserved(keys.last().map(|(key, _)| key))?;
         let subject = KeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
-        let bytes = |read: &UnlockedRead| encoded_bytes(&read.seen);
+        let bytes = |read: &UnlockedRead| encoded_bytes(&read.key_states);
         self.measure_with_key("txn", subject, bytes, self.transactions.read_once(keys, bytes_max)).await
     }
 

@@ -5,7 +5,7 @@ use futures_util::future::BoxFuture;
 use matrixkv_base::{
     types::{Incarnation, KeyRange, Order, Role, StoreId},
     wire::{
-        ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotRow, Exported, HeldView, ScanDetail,
+        ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotRow, Exported, PinnedViewId, ScanDetail,
         TimedValue, encoded_bytes,
     },
 };
@@ -17,9 +17,9 @@ use crate::{
     router::{PageRequest, RequestOrigin, ScanPage, collect_pages},
 };
 
-/// Placeholder for the [`HeldView`] (a store's point-in-time view of one shard) in the position of an export's next
+/// Placeholder for the [`PinnedViewId`] (a store's point-in-time view of one shard) in the position of an export's next
 /// page. An export from a consistent snapshot needs no such view, because the snapshot already fixes its rows.
-const NO_VIEW: HeldView = HeldView { store: StoreId::NONE, incarnation: Incarnation(0), number: 0 };
+const NO_VIEW: PinnedViewId = PinnedViewId { store: StoreId::NONE, incarnation: Incarnation(0), number: 0 };
 
 impl Gateway {
     /// Takes a consistent snapshot of all keys. Any node can serve its pages, and it expires ten seconds after the last

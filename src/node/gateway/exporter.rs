@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     config::ClusterSettings,
     types::{KeyRange, Order, Role, User},
-    wire::{ChangedKeys, ConsistentSnapshotId, Exported, HeldView, ProphetRequest, RangeOp},
+    wire::{ChangedKeys, ConsistentSnapshotId, Exported, PinnedViewId, ProphetRequest, RangeOp},
 };
 use matrixkv_env::within;
 
@@ -58,7 +58,7 @@ impl Exporter {
     pub async fn export_page(
         &self,
         from: Bytes,
-        view: Option<HeldView>,
+        view: Option<PinnedViewId>,
         snapshot: Option<ConsistentSnapshotId>,
         bytes_max: u32,
     ) -> Result<Exported, Error> {

@@ -17,7 +17,7 @@ use matrixkv_base::{
     log, planted,
     probe::probe,
     types::{ClusterVersion, KeyRange, reserved::is_reserved_key},
-    wire::{Exported, Found, HeldView, Op, Read, Write, WriteId, Written},
+    wire::{Exported, Found, PinnedViewId, Op, Read, Write, WriteId, Written},
 };
 use matrixkv_env::{Platform, Signal};
 
@@ -128,7 +128,7 @@ impl CounterGuard<'_> {
         if before < max {
             return Some(guard);
         }
-        planted!(CountRefused, std::mem::forget(guard));
+        planted!(LeakRejectedRequestCount, std::mem::forget(guard));
         probe!(Protocols, "a node has too many requests in flight");
         None
     }
@@ -306,13 +306,13 @@ impl Gateway {
             id = id.without_name();
         }
         match &self.caller {
-            Caller::User(user) if id.is_kept_in_row() => id.scoped_to_user(&user.name),
+            Caller::User(user) if id.is_stored_in_key_row() => id.scoped_to_user(&user.name),
             _ => id,
         }
     }
 
     /// Exports a page from the shard that contains `from`; see [`Op::Export`].
-    pub(super) async fn export(&self, from: Bytes, view: Option<HeldView>, bytes_max: u32) -> Result<Exported, Error> {
+    pub(super) async fn export(&self, from: Bytes, view: Option<PinnedViewId>, bytes_max: u32) -> Result<Exported, Error> {
         let response = self.send(Op::Export { from, view, bytes_max, wants_ttls: true }).await?;
         self.hide_etcd_range_in_export(router::expect_exported(response)?).await
     }

@@ -91,10 +91,10 @@ impl Admin {
         let rpc = self.router.rpc();
         loop {
             match rpc
-                .call(Channel::Client, address, Request::KnowsPolicy(stamp), rpc.extend_timeout(USER_CHANGE_POLL_TIMEOUT))
+                .call(Channel::Client, address, Request::HasPolicyVersion(stamp), rpc.extend_timeout(USER_CHANGE_POLL_TIMEOUT))
                 .await
             {
-                Ok(Response::KnowsPolicy(true)) => return true,
+                Ok(Response::HasPolicyVersion(true)) => return true,
                 Err(_) if self.router.is_silent(store) => return false,
                 _ => self.env.sleep(USER_CHANGE_POLL_INTERVAL).await,
             }

@@ -104,7 +104,7 @@ impl Dispatcher {
                 self.report_to_store(channel, &address, store::Input::Unreachable);
             }
             NetworkEvent::PeerGone { channel, address } => {
-                planted!(IgnoreGone, return);
+                planted!(SkipFastFailover, return);
                 self.report_to_store(channel, &address, store::Input::StoreExited);
             }
             NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => {
@@ -306,8 +306,8 @@ impl Dispatcher {
             | Request::ShardLoad
             | Request::WallClock
             | Request::Telemetry(_)
-            | Request::KnowsIssuer(_)
-            | Request::KnowsPolicy(_)
+            | Request::KnowsWatchTokenIssuer(_)
+            | Request::HasPolicyVersion(_)
             | Request::ScanCursor(_)
             | Request::IsTxnActive(_)
             | Request::LongLocks
@@ -389,11 +389,11 @@ impl Dispatcher {
                 self.context.network.reply(&via, Body::Response { call, response: self.routes() });
             }
             (Channel::Client, Request::Poll(poll)) => ranges::queue_watch_poll(&self.store, reply_to, poll),
-            (Channel::Client, Request::KnowsIssuer(issuer)) => {
+            (Channel::Client, Request::KnowsWatchTokenIssuer(issuer)) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.knows_issuer(issuer) });
             }
-            (Channel::Client, Request::KnowsPolicy(stamp)) => {
-                let response = Response::KnowsPolicy(self.users.knows_policy(stamp));
+            (Channel::Client, Request::HasPolicyVersion(stamp)) => {
+                let response = Response::HasPolicyVersion(self.users.knows_policy(stamp));
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::Disk(request)) => self.disk_requests.handle_request(reply_to, request),
@@ -440,7 +440,7 @@ impl Dispatcher {
                     let context = self.context.clone();
                     let snapshots = self.consistent_snapshots.clone();
                     self.context.env.spawn("share a cut", async move {
-                        let response = Response::SharedSnapshot(snapshots.host_shared(needed).await);
+                        let response = Response::SharedSnapshot(snapshots.await_hosted_snapshot(needed).await);
                         context.network.reply(&via, Body::Response { call, response });
                     });
                 }
@@ -528,7 +528,7 @@ impl Dispatcher {
     }
 
     fn knows_issuer(&self, issuer: u64) -> Response {
-        Response::KnowsIssuer(self.watches.knows_issuer(TokenIssuer(issuer)))
+        Response::KnowsWatchTokenIssuer(self.watches.knows_issuer(TokenIssuer(issuer)))
     }
 
     fn wall_clock(&self) -> Response {
@@ -543,8 +543,8 @@ impl Dispatcher {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
             Request::Poll(poll) => ranges::queue_watch_poll(&self.store, ReplyTo::Local(reply), poll),
-            Request::KnowsIssuer(issuer) => drop(reply.send(self.knows_issuer(issuer))),
-            Request::KnowsPolicy(stamp) => drop(reply.send(Response::KnowsPolicy(self.users.knows_policy(stamp)))),
+            Request::KnowsWatchTokenIssuer(issuer) => drop(reply.send(self.knows_issuer(issuer))),
+            Request::HasPolicyVersion(stamp) => drop(reply.send(Response::HasPolicyVersion(self.users.knows_policy(stamp)))),
             Request::Routes => drop(reply.send(self.routes())),
             Request::Disk(request) => self.disk_requests.handle_request(ReplyTo::Local(reply), request),
             Request::HealthReport => self.health_reporter.handle_request(ReplyTo::Local(reply)),

@@ -136,7 +136,7 @@ fn caller_status(address_book: &AddressBook, own: &Identity, from: &Identity) ->
 }
 
 fn is_gone(address_book: &AddressBook, from: &Identity) -> bool {
-    planted!(ListenToGivenUp, return false);
+    planted!(AcceptRemovedStore, return false);
     match address_book.stores.get(&from.store) {
         Some(store) => store.node == from.node && store.state.is_gone(),
         // Look the sender up by its node token, because a data directory that was copied before it registered has no

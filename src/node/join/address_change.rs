@@ -112,7 +112,7 @@ pub(crate) async fn restrict_if_moved(
     context: &Context,
     data_dir: &SharedDataDir,
 ) -> Result<Option<PendingMove>, EngineError> {
-    planted!(TalkToCopies, return Ok(None));
+    planted!(CopyContactsOriginalCluster, return Ok(None));
     let row: Option<SavedAllowList> =
         context.engine.view().get(Table::Meta, ALLOW_LIST_ROW)?.map(|row| decode(&row)).transpose()?;
     let (old, previous_allow_list) = row.map(|row| (row.own, row.allowed)).unzip();

@@ -109,7 +109,7 @@ impl ProphetTask {
         let config = &self.context.config;
         let wait = config.prophet.founding_wait;
         let contact = *self.cluster_contact.borrow();
-        planted!(FoundTwice, let contact = None);
+        planted!(BootstrapTwice, let contact = None);
         // Never bootstrap a new cluster in a data directory with quarantined files: they show that a cluster exists,
         // and the new one would report all of its keys as missing.
         Ok(if CorruptionFiles::new(&self.context.env, config).has_quarantined_files()? {
@@ -165,7 +165,7 @@ impl ProphetTask {
     pub(super) fn handle_while_not_running(&self, input: Input) -> Option<String> {
         let (ticket, reply) = match input {
             Input::Raft { from, .. } => {
-                planted!(FoundTwice, return None);
+                planted!(BootstrapTwice, return None);
                 return from.map(|member| member.peer_address);
             }
             Input::Request { ticket, .. } => (ticket, Response::Prophet(ProphetReply::NotLeader(None))),

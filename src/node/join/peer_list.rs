@@ -114,7 +114,7 @@ pub(super) fn decide(host: &str, peers: &[String], responses: &[PeerPollResult])
         BootstrapDecision::Wait(format!("a cluster is founded once all peers say that they have none; {reason}"))
     };
     planted!(
-        FoundOnSilence,
+        BootstrapDespiteSilentPeer,
         return if peers[0] == host { BootstrapDecision::Bootstrap } else { BootstrapDecision::Join }
     );
     let silent: Vec<_> = responses.iter().filter_map(|response| response.clone().err()).collect();

@@ -70,7 +70,7 @@ impl DialledPeers {
                         matches!(verdict, PeerVerdict::Wrong { .. }),
                         "a connection to the wrong node is closed"
                     );
-                    network.judge_peer(channel, &address, node, verdict);
+                    network.record_peer_verdict(channel, &address, node, verdict);
                 }
             }
         }

@@ -156,8 +156,8 @@ impl ProphetTask {
                 log::warn!("this node was removed from Prophet and is no longer a member; its store goes on");
                 Ok(())
             }
-            MemberExit::Forked(fork) => Err(fencing_errors::forked_log_error(&self.context.config, fork)),
-            MemberExit::OldCluster => Err(UnsupportedVersion.into()),
+            MemberExit::LogDiverged(fork) => Err(fencing_errors::forked_log_error(&self.context.config, fork)),
+            MemberExit::ClusterRunsOlderRelease => Err(UnsupportedVersion.into()),
             MemberExit::SecondCluster(first) => {
                 data_dir.record.membership = Membership::SecondCluster(first);
                 data_dir.save(&self.context.env).await?;

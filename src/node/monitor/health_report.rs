@@ -43,7 +43,7 @@ impl HealthReporter {
     pub fn respond(&self, ticket: u64, store: Option<StoreHealthReport>) {
         let failures = self.context.network.failures();
         let notes = [
-            self.context.config.volatile_data.map(|reason| HealthNote::VolatileData.entry(reason)),
+            self.context.config.volatile_data_reason.map(|reason| HealthNote::VolatileData.entry(reason)),
             self.context.status().why_writes_refused().map(|reason| HealthNote::NoWritesYet.entry(&reason)),
             self.context.status().is_stopping().then(|| HealthNote::ShuttingDown.entry("")),
             self.context.status().rejoin.why_not_rejoined().map(|reason| HealthNote::NotRejoined.entry(&reason)),
@@ -63,7 +63,7 @@ impl HealthReporter {
             new_data_dirs: LinkFailure::new_data_dir_addresses(&failures),
             unreachable: failures.into_iter().map(|link| (link.address, link.reason)).collect(),
             notes: notes.into_iter().flatten().collect(),
-            certificate_left: self
+            certificate_expires_in: self
                 .context
                 .env
                 .network()

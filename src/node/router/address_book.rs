@@ -8,7 +8,7 @@ use matrixkv_base::{
     log,
     stored::saved_versions::SavedVersions,
     types::{ClusterVersion, NodeToken, ShardRoute, StoreId},
-    wire::{MemberInfo, StoreInfo, StoreOrders},
+    wire::{MemberInfo, StoreInfo, StoreHeartbeatResponse},
 };
 use matrixkv_env::Channel;
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ pub struct AddressBook {
 
 impl AddressBook {
     /// Updates stores, members and settings from Prophet's response to a store heartbeat.
-    pub fn apply_heartbeat_response(&mut self, StoreOrders { stores, members, settings, .. }: &StoreOrders) {
+    pub fn apply_heartbeat_response(&mut self, StoreHeartbeatResponse { stores, members, settings, .. }: &StoreHeartbeatResponse) {
         self.update_from_prophet(stores.clone(), members.clone());
         self.settings = Some(ClusterSettings::clone(settings));
     }

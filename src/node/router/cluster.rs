@@ -200,7 +200,7 @@ impl Router {
 
     /// Marks stores as confirmed members of this cluster if they share a shard with this node. Until then, a store that
     /// only a peer has reported is not trusted; see `AddressBook::unconfirmed`.
-    pub(crate) fn confirm_neighbours(&self) {
+    pub(crate) fn confirm_stores_sharing_a_shard(&self) {
         let unconfirmed = lock(&self.address_book).unconfirmed.clone();
         for store in unconfirmed {
             let is_neighbour =

@@ -115,7 +115,7 @@ impl Router {
                 bytes_max: 1,
                 detail: ScanDetail::Keys,
                 order: Order::Ascending,
-                is_part: false,
+                is_verifiable: false,
             };
             // Ignore a failure. Without a recent linearizable read, the replica soon counts as too stale, and later
             // reads use a read index again.

@@ -45,7 +45,7 @@ pub(super) struct LateAttempt<'a> {
 impl RetryState {
     /// Returns whether `op` may be hedged, so that further attempts run in parallel with the current one.
     pub(super) fn may_hedge(&self, op: &Op) -> bool {
-        planted!(EndLateReads, return false);
+        planted!(AbandonSlowReadOnRetry, return false);
         op.is_read() && self.hedged_attempts < HEDGED_ATTEMPTS_MAX
     }
 }
@@ -112,7 +112,7 @@ impl Router {
                 // A shard with a single replica needs a route refresh: no other replica can redirect, so hedged
                 // attempts would wait for the same store.
                 let has_one_replica = route.shard.peers.len() == 1;
-                planted!(KeepLoneRoute, let has_one_replica = false);
+                planted!(KeepRouteToSilentReplica, let has_one_replica = false);
                 if has_one_replica {
                     self.refresh_routes();
                 }
@@ -141,7 +141,7 @@ impl Router {
                 Either::Left((hedged, _)) => hedged,
                 // Only the store that holds an export's point-in-time view can serve its later pages, so the caller
                 // must restart the export of this shard.
-                Either::Right(_) if op.view_holder().is_some() => {
+                Either::Right(_) if op.pinned_view_store().is_some() => {
                     Some(AttemptOutcome::Failed(self.on_no_response(route, store)))
                 }
                 Either::Right(_) => None,

@@ -48,7 +48,7 @@ impl ResponseRecency {
             ResponseRecency::LongAgo => !op.is_read(),
             // Skip the ping for a later page of an export, because only the store that served the first page can serve
             // it.
-            ResponseRecency::Unresponsive => op.view_holder().is_none(),
+            ResponseRecency::Unresponsive => op.pinned_view_store().is_none(),
         }
     }
 }

@@ -427,7 +427,7 @@ impl Router {
                     && matches!(outcome, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_)),
                 "a retry is refused after a try that may have happened"
             );
-            planted!(ForgetUnsureTry, retry_state.attempts = Attempts::default());
+            planted!(ForgetUnknownAttempt, retry_state.attempts = Attempts::default());
             retry_state.attempts.record(matches!(outcome, AttemptOutcome::RetryUnknown(_)));
             match outcome {
                 AttemptOutcome::Done(value) => return Ok(value),
@@ -505,7 +505,7 @@ impl Router {
             AttemptOutcome::Failed(error) => error.is_unknown(),
             outcome => matches!(outcome, AttemptOutcome::RetryAfterBackoff(_) | AttemptOutcome::RetryUnknown(_)),
         };
-        planted!(KeepLoneRoute, let has_failed = has_failed && route.shard.peers.len() > 1);
+        planted!(KeepRouteToSilentReplica, let has_failed = has_failed && route.shard.peers.len() > 1);
         if has_failed && (all_tried || is_outside_range) {
             self.refresh_routes();
         }
@@ -709,7 +709,7 @@ impl Router {
     ) -> Option<(Arc<ShardRoute>, Peer, String, ResponseRecency)> {
         let is_in_use =
             |store: &StoreId| lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_gone());
-        let holder = op.view_holder().filter(is_in_use);
+        let holder = op.pinned_view_store().filter(is_in_use);
         let mut state = lock(&self.state);
         let route = state.cache.find_before_arc(op.key())?.clone();
         let holder = holder.and_then(|store| {

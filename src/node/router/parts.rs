@@ -61,17 +61,17 @@ impl Router {
         revision_need: RevisionRequirement,
     ) -> Result<ScanPart, Error> {
         let PageRequest { range, order, rows_max, bytes_max, detail } = request;
-        let is_part = revision_need != RevisionRequirement::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
+        let is_verifiable = revision_need != RevisionRequirement::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
         let mut requested = range.clone();
         loop {
             if order == Order::Descending {
                 requested.start = self.routes().last_boundary(&requested);
             }
             let mut revision = None;
-            if revision_need == RevisionRequirement::Needed && !is_part {
+            if revision_need == RevisionRequirement::Needed && !is_verifiable {
                 revision = Some(self.list(&requested, 0).await?.span.revision);
             }
-            let op = Op::Scan { range: requested.clone(), rows_max, bytes_max, detail, order, is_part };
+            let op = Op::Scan { range: requested.clone(), rows_max, bytes_max, detail, order, is_verifiable };
             let response = self.send_with_origin(origin, op).await?;
             let mut part = match response {
                 OpResult::Range(RangeReply::Part { rows, next, revision, ends_at_lock }) => {

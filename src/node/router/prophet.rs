@@ -222,7 +222,7 @@ let names = names.join(", ");
     /// Returns whether the discovered Prophet leader is on a removed or lost store. Former members on such stores can
     /// elect a leader among themselves, and following it would keep this node from finding the real members.
     fn is_led_by_removed_or_lost_store(&self, found: &DiscoveredMembers) -> bool {
-        planted!(ListenToGivenUp, return false);
+        planted!(AcceptRemovedStore, return false);
         let address_book = self.address_book.lock().expect("lock poisoned");
         found.members.iter().any(|member| member.id == found.leader && address_book.is_gone(member.node))
     }

@@ -120,7 +120,7 @@ impl Router {
                 bytes_max: PAGE_BYTES_MAX,
                 detail: ScanDetail::Size,
                 order: Order::Ascending,
-                is_part: false,
+                is_verifiable: false,
             };
             let OpResult::Counted { keys: page_bytes, next: after } = self.send(op).await? else {
                 return Err(Error::unexpected_reply("a scan"));
@@ -161,7 +161,7 @@ impl Router {
     ) -> Result<ScanPage, Error> {
         probe!(Reads, detail == ScanDetail::Keys, "a scan reads keys without their values");
         probe!(Reads, detail == ScanDetail::Count, "a scan counts keys without reading their values");
-        let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_part: false };
+        let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_verifiable: false };
         let response = self.send_with_origin(origin, op).await?;
         match response {
             OpResult::Rows { rows, next } if detail != ScanDetail::Count => Ok(ScanPage::from_rows(rows, next)),

@@ -48,7 +48,7 @@ impl RouterState {
 /// from the old leader can.
 pub(super) fn new_leader_knows_outcome(op: &Op) -> bool {
     match op {
-        Op::Txn(step) => op.is_idempotent() || step.is_swap(),
+        Op::Txn(step) => op.is_idempotent() || step.is_commit_without_locks(),
         Op::Write(_) => op.is_idempotent(),
         _ => false,
     }

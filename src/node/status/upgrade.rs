@@ -35,7 +35,7 @@ impl UpgradeHold {
     /// Initializes the state at startup, with the node's `build` and whether it `holds` back the cluster version
     /// (`hold-upgrade`).
     pub fn begin(&self, build: ClusterVersion, holds: bool) {
-        planted!(IgnoreHold, let holds = false);
+        planted!(IgnoreHoldUpgrade, let holds = false);
         *lock(&self.0) = UpgradeHoldState {
             build,
             phase: if holds { UpgradeHoldPhase::Holding } else { UpgradeHoldPhase::NotHolding },

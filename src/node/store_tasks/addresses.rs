@@ -6,7 +6,7 @@
 use matrixkv_base::{
     planted,
     probe::probe,
-    wire::{Body, ProphetReply, ProphetRequest, ShardOrder, ShardStep, StoreInfo},
+    wire::{Body, ProphetReply, ProphetRequest, OperatorCommand, ShardStep, StoreInfo},
 };
 use matrixkv_env::{Identity, ReplyPath};
 
@@ -32,10 +32,10 @@ pub(super) async fn fetch_and_save_all(context: &Context) -> Result<bool, NodeEr
 /// Returns the commands that may be executed. Prophet repeats the others in a later heartbeat response.
 pub(super) async fn save_addresses_for_orders(
     context: &Context,
-    mut orders: Vec<ShardOrder>,
-) -> Result<Vec<ShardOrder>, NodeError> {
+    mut orders: Vec<OperatorCommand>,
+) -> Result<Vec<OperatorCommand>, NodeError> {
     planted!(SaveAddressesLate, return Ok(orders));
-    let is_ready = |order: &ShardOrder| match order.step {
+    let is_ready = |order: &OperatorCommand| match order.step {
         ShardStep::Put(peer) => context.saved_address_book.address_book().stores.contains_key(&peer.store),
         _ => true,
     };
@@ -60,7 +60,7 @@ pub(crate) fn request_if_unknown(context: &Context, sender: Identity, via: &Repl
         known.incarnation >= sender.incarnation && context.network.allowed().allows(&known.raft_address)
     });
     drop(address_book);
-    planted!(AskNoAddresses, return);
+    planted!(NeverRequestAddresses, return);
     if !is_known {
         context.network.reply(via, Body::RequestAddresses);
     }
@@ -87,5 +87,5 @@ pub(crate) fn on_peer_addresses(context: &Context, sender: Identity, store: Stor
         address_book.update_from_peer(vec![store]);
     }
     drop(address_book);
-    context.router.confirm_neighbours();
+    context.router.confirm_stores_sharing_a_shard();
 }

@@ -217,7 +217,7 @@ impl HeartbeatClient {
                     }
                     self.context.status().upgrade.on_heartbeat_response(&orders.stores);
                     self.raise_data_dir_version(orders.data_dir_version).await?;
-                    self.store.send(store::Input::StoreOrders(orders));
+                    self.store.send(store::Input::StoreHeartbeatResponse(orders));
                 }
                 Ok(ProphetReply::Refused(reason)) => return Err(NodeError::rejected_by_prophet(None, &reason)),
                 Ok(ProphetReply::RefusedWithCause(cause, reason)) => {
@@ -373,7 +373,7 @@ impl HeartbeatClient {
         loop {
             let routes = self.context.router.routes_and_stores().0;
             self.context.address_book().routes = routes;
-            self.context.router.confirm_neighbours();
+            self.context.router.confirm_stores_sharing_a_shard();
             self.context.save_fencing_state().await?;
             let written = self.context.saved_address_book.address_book().clone();
             self.report_saved_versions(&written);

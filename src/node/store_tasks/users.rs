@@ -19,7 +19,7 @@ use matrixkv_base::{
     log, planted,
     probe::probe,
     types::{TraceEvent, User},
-    wire::{Policy, ProphetReply, ProphetRequest, StoreOrders},
+    wire::{Policy, ProphetReply, ProphetRequest, StoreHeartbeatResponse},
 };
 use matrixkv_env::within;
 use tokio::sync::Mutex as AsyncMutex;
@@ -98,7 +98,7 @@ impl PolicySync {
     /// Replaces the cluster settings in a heartbeat response (`orders`) with those of this node's policy, which
     /// Prophet's leader confirmed with a quorum. A heartbeat response may come from a deposed leader, so different
     /// settings in it only trigger a fetch of the policy.
-    pub async fn confirm_settings(&self, orders: &mut StoreOrders) -> Result<(), NodeError> {
+    pub async fn confirm_settings(&self, orders: &mut StoreHeartbeatResponse) -> Result<(), NodeError> {
         if self.policy().is_none_or(|policy| policy.settings != *orders.settings) {
             self.refresh().await?;
         }
@@ -115,7 +115,7 @@ impl PolicySync {
         let known = self.access.users().map(|users| User::hash_all(&users));
         let stamp = self.policy().map_or(0, |policy| policy.stamp);
         let request = ProphetRequest::Policy { known: stamp };
-        planted!(ListenToGivenUp, let stamp = 0);
+        planted!(AcceptRemovedStore, let stamp = 0);
         let users = match self.context.router.prophet().call(request).await {
             // Ignore users and settings that are older than this node's. Prophet members that a disaster recovery has
             // excluded may still form their own quorum, and a node that is unaware of the recovery may relay the

@@ -59,7 +59,7 @@ impl Drop for TxnAttempt {
             return;
         }
         let keys = self.keys.drain(..).filter_map(|(key, may_be_locked)| may_be_locked.then_some(key)).collect();
-        planted!(ReleaseUndecided, self.may_have_committed = false);
+        planted!(UnlockOnUnknownCommit, self.may_have_committed = false);
         self.submit_cleanup(if self.may_have_committed {
             AttemptCleanup::Resolve(keys)
         } else {
@@ -126,7 +126,7 @@ impl Transactions {
             }
             (TxnReply::NoPrimaryLock, earlier) => {
                 probe!(Transactions, earlier.may_have_happened(), "a decision that is sent again finds no anchor");
-                planted!(ResentDecisionAborts, return Ok(CommitOutcome::Aborted));
+                planted!(RetriedCommitReportsAbort, return Ok(CommitOutcome::Aborted));
                 if !earlier.may_have_happened() {
                     return Ok(CommitOutcome::Aborted);
                 }
@@ -216,7 +216,7 @@ impl Transactions {
             return Ok(None);
         }
         match response?.0 {
-            TxnReply::Concluded(result, settlements) => {
+            TxnReply::EvaluatedAndCommitted(result, settlements) => {
                 if starts_ttl(&settlements) {
                     self.await_secondaries(attempt, settlements, deadline).await;
                 } else {

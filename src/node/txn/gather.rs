@@ -69,7 +69,7 @@ pub(super) struct EarlierResult {
 /// The result of reading keys once, without locks.
 pub struct UnlockedRead {
     /// The state of each key, in the order of the request.
-    pub seen: Vec<ObservedKey>,
+    pub key_states: Vec<ObservedKey>,
     /// Whether all keys came from a single response, which makes the read atomic.
     pub is_atomic: bool,
 }
@@ -116,7 +116,7 @@ impl Transactions {
         let has_time = wants_time && self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
         let op = if has_time { TxnOp::ReadWithTime } else { TxnOp::Read };
         let observed = self.gather(&mut reading, op, |_, _| {}).await?.map_err(|_| unexpected_reply().mark_not_done())?;
-        Ok(UnlockedRead { seen: observed, is_atomic: reading.requests_sent <= 1 })
+        Ok(UnlockedRead { key_states: observed, is_atomic: reading.requests_sent <= 1 })
     }
 
     /// Reads sorted keys atomically without locks, by reading them twice and comparing. One read suffices if a single
@@ -127,14 +127,14 @@ impl Transactions {
         wants_time: bool,
         deadline: Instant,
     ) -> Result<Option<Vec<ObservedKey>>, Error> {
-        let UnlockedRead { seen: first, is_atomic } =
+        let UnlockedRead { key_states: first, is_atomic } =
             self.read_unlocked(keys, wants_time, usize::MAX, deadline).await?;
         buggify!(Transactions, "txn-second-read-late");
         let mut is_consistent = !first.iter().any(|observed| observed.is_in_doubt);
         planted!(ReadOnce, return Ok(is_consistent.then_some(first)));
         if is_consistent && !is_atomic {
             let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
-            let second = self.read_unlocked(&again, false, usize::MAX, deadline).await?.seen;
+            let second = self.read_unlocked(&again, false, usize::MAX, deadline).await?.key_states;
             let is_same =
                 |(second, first): (&ObservedKey, &ObservedKey)| !second.is_in_doubt && second.is_unchanged_since(first);
             is_consistent = second.iter().zip(&first).all(is_same);
@@ -175,7 +175,7 @@ impl Transactions {
                 // Every written shard records the number, but only the first stores the results. Lock again in key
                 // order to reach that shard first.
                 Err(GatherStopReason::Reply(TxnReply::Remembered(_)))
-                    if !waits_for_locks && id.is_some_and(|(_, id)| !id.is_kept_in_row()) =>
+                    if !waits_for_locks && id.is_some_and(|(_, id)| !id.is_stored_in_key_row()) =>
                 {
                     waits_for_locks = true;
                 }
@@ -263,13 +263,13 @@ impl Transactions {
             self.lock_wait_deadline(deadline),
         );
         locking.stops_on_stall = stops_on_stall;
-        planted!(HoldOutOfOrder if waits_for_locks && owner.id.number % 2 == 1, locking.pending_ranges.make_contiguous().reverse());
+        planted!(LockOutOfOrder if waits_for_locks && owner.id.number % 2 == 1, locking.pending_ranges.make_contiguous().reverse());
         let op = |keys: Vec<(Bytes, KeyUse)>| {
             // If the write id is a sequence number of a client session, have every shard that may be written check it,
             // since any of them may have recorded a higher number.
-            let write_id = id.and_then(|(index, id)| match id.is_kept_in_row() {
+            let write_id = id.and_then(|(index, id)| match id.is_stored_in_key_row() {
                 true => Some((uses[index].0.clone(), id)),
-                false => Program::id_key_index(&keys).map(|first| (keys[first].0.clone(), id)),
+                false => Program::write_id_key_index(&keys).map(|first| (keys[first].0.clone(), id)),
             });
             TxnOp::Lock(LockRequest { owner: owner.clone(), keys, waits: waits_for_locks, write_id, may_grow })
         };

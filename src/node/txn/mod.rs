@@ -142,7 +142,7 @@ impl Transactions {
             };
             CommitStrategy::choose(&program, &uses, inputs)
         };
-        let in_one_shard = id.map(|id| id.keeping_results(true));
+        let in_one_shard = id.map(|id| id.with_stored_results(true));
         Ok(PreparedTxn {
             op: Arc::new(TxnOp::Run(program, in_one_shard)),
             id,

@@ -44,7 +44,7 @@ impl Transactions {
     /// that coordinator, since a paused coordinator can leave thousands of them.
     async fn is_active_on_coordinator(&self, id: TxnId) -> bool {
         let address = self.router.address_book().stores.get(&id.store).map(|store| store.client_address.clone());
-        planted!(ResolveWorking, let address = None);
+        planted!(AbortActiveTxn, let address = None);
         let Some(address) = address else { return false };
         buggify!(Transactions, "txn-coordinator-check-refused", return false);
         let queued = self.router.env().now();

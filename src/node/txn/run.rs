@@ -71,13 +71,13 @@ impl Transactions {
     ) -> Result<ProgramResult, Error> {
         let program = txn.program();
         let uses = program.keys();
-        let Some(id_index) = Program::id_key_index(&uses) else {
+        let Some(id_index) = Program::write_id_key_index(&uses) else {
             let keys: Vec<_> = uses.into_iter().map(|(key, key_use)| (key, key_use.needs_value)).collect();
             let observed = Box::pin(self.read_atomically(&keys, false)).await?;
             return Ok(self.evaluate(program, &keys, &observed)?.0);
         };
         let may_grow =
-            !txn.uses_disk_reserve && (txn.id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes());
+            !txn.uses_disk_reserve && (txn.id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_removes());
         let id = txn.id.map(|id| (id_index, id));
         let mut plan = LockPlan { uses: &uses, id, may_grow, waits_for_locks: false, deadline };
         let mut attempts = Attempts::default();
@@ -186,7 +186,7 @@ impl Transactions {
                 // If the write id is a sequence number of a client session, record it in every written shard. A shard
                 // without that record would still execute the session's delayed requests with lower numbers.
                 let is_wanted =
-                    |(of, id): &(usize, WriteId)| *of == index || !id.is_kept_in_row() && slot.change.is_some();
+                    |(of, id): &(usize, WriteId)| *of == index || !id.is_stored_in_key_row() && slot.change.is_some();
                 let id = plan.id.filter(is_wanted);
                 let is_changed = slot.change.is_some() || id.is_some();
                 let retry_record =

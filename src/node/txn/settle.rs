@@ -227,7 +227,7 @@ impl Settler {
         writes: impl Future<Output = Result<(), Error>>,
         primaries: Vec<(Bytes, TxnId)>,
     ) -> Result<(), Error> {
-        planted!(AnchorFirst, self.remove_primaries(primaries.clone()).await?);
+        planted!(ReleasePrimaryLockFirst, self.remove_primaries(primaries.clone()).await?);
         writes.await?;
         let is_first = !primaries.is_empty() && {
             let mut waiting = lock(&self.pending_primaries);

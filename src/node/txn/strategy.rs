@@ -76,7 +76,7 @@ impl CommitStrategy {
         uses: &[(K, KeyUse)],
         inputs: StrategyInputs<impl FnOnce() -> Option<Range<usize>>>,
     ) -> CommitStrategy {
-        if Program::id_key_index(uses).is_none() {
+        if Program::write_id_key_index(uses).is_none() {
             return CommitStrategy::ReadOnly;
         }
         if inputs.is_one_shard {

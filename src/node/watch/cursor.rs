@@ -207,7 +207,7 @@ impl WatchCursor {
 
     fn apply_change(&mut self, event: &Arc<EncodedEvent>) {
         let is_new = |position: Option<u64>| {
-            planted!(TakeAnyAnswer, return position.is_some_and(|position| position < UNWATCHED_REVISION));
+            planted!(WatchAcceptsOldChanges, return position.is_some_and(|position| position < UNWATCHED_REVISION));
             position.is_some_and(|position| position < event.revision)
         };
         if !event.is_range_delete {
@@ -263,7 +263,7 @@ impl WatchCursor {
     /// keys then skip to `revision`, or are listed again if the watch began by listing its keys.
     pub fn send_read_again(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
         for lost in merge_adjacent(self.watched_ranges_where(range, |position| position.is_some_and(&is_lost))) {
-            planted!(SkipForgotten, {
+            planted!(WatchSkipsCompactedChanges, {
                 self.set_position(lost, Some(revision));
                 continue;
             });
@@ -278,7 +278,7 @@ impl WatchCursor {
     /// Records that all changes to `range` up to `revision` have been delivered.
     pub fn advance(&mut self, range: &KeyRange, revision: u64) {
         let is_behind = |position| {
-            planted!(SpanGoesBack, return position != UNWATCHED_REVISION);
+            planted!(WatchRevisionGoesBack, return position != UNWATCHED_REVISION);
             position < revision
         };
         for behind in self.watched_ranges_where(range, |position| position.is_some_and(is_behind)) {

@@ -108,14 +108,14 @@ async fn run_parts(
     mut lines: BatchResponseWriter,
     chunks: mpsc::UnboundedSender<Chunk>,
 ) {
-    planted!(NumberPartsByEnd, keep count = parts.len());
+    planted!(NumberResponsesByCompletion, keep count = parts.len());
     let mut running: FuturesUnordered<_> = (0..).zip(parts).map(|(part, op)| execute(&gateway, part, op)).collect();
     let mut client_gone = pin!(chunks.closed());
     while let Either::Left((Some(first), _)) = select(running.next(), client_gone.as_mut()).await {
         let mut next = Some(first);
         // Operations that complete together share a response chunk, and thus a single socket write.
         while let Some(completed) = next.take() {
-            planted!(NumberPartsByEnd, let completed = CompletedPart { part: count - running.len() - 1, ..completed });
+            planted!(NumberResponsesByCompletion, let completed = CompletedPart { part: count - running.len() - 1, ..completed });
             lines.write_part(&gateway, completed);
             if lines.json.len() < CHUNK_BYTES {
                 next = running.next().now_or_never().flatten();

@@ -10,7 +10,7 @@ use axum::{
 use bytes::Bytes;
 use matrixkv_base::{
     types::{ClusterVersion, Incarnation, StoreId, User},
-    wire::{ConsistentSnapshotId, Exported, HeldView},
+    wire::{ConsistentSnapshotId, Exported, PinnedViewId},
 };
 use matrixkv_client::{
     api::{
@@ -43,7 +43,7 @@ fn exported_user(user: &User) -> ExportedUser {
 /// The parsed parameters of a request for an export page.
 struct ExportParams {
     from: Bytes,
-    view: Option<HeldView>,
+    view: Option<PinnedViewId>,
     snapshot: Option<ConsistentSnapshotId>,
     bytes_max: u32,
 }
@@ -179,8 +179,8 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
 
 /// Parses the query parameter `view`, the id of the point-in-time view that a store keeps open between the pages of an
 /// export. It has the form `STORE.INCARNATION.NUMBER`, where the incarnation identifies one run of the node.
-fn parse_view(text: &str) -> Option<HeldView> {
+fn parse_view(text: &str) -> Option<PinnedViewId> {
     let numbers: Result<Vec<u64>, _> = text.split('.').map(str::parse).collect();
     let [store, incarnation, number] = numbers.ok()?[..] else { return None };
-    Some(HeldView { store: StoreId(store), incarnation: Incarnation(incarnation), number })
+    Some(PinnedViewId { store: StoreId(store), incarnation: Incarnation(incarnation), number })
 }

@@ -46,7 +46,7 @@ fn upgrade_response(upgrade: Result<Upgrade, ApiError>) -> Response {
 /// The error is retryable if Prophet's leader has had no heartbeat from that store yet, and the store is not down. A
 /// new leader then has only the store's persisted record, which may predate the node's upgrade.
 fn require_newest_builds(stores: &[StoreInfo], newest: u16) -> Result<(), ApiError> {
-    let older = stores.iter().filter(|store| !store.state.is_gone() && store.true_build().0 < newest);
+    let older = stores.iter().filter(|store| !store.state.is_gone() && store.actual_build().0 < newest);
     let (confirmed, unconfirmed): (Vec<_>, Vec<_>) =
         older.partition(|store| store.heartbeat_age_ms.is_some() || store.state == StoreState::Down);
     let names = |stores: &[&StoreInfo]| Vec::from_iter(stores.iter().map(|store| store.name.as_str())).join(", ");
@@ -69,7 +69,7 @@ fn versions(gateway: &Viewer, status: &ClusterStatus) -> Result<Upgrade, ApiErro
     let node = |store: &StoreInfo| UpgradedNode {
         store_id: store.id.0,
         name: store.name.clone(),
-        build: store.true_build().0,
+        build: store.actual_build().0,
         folder: store.data_dir_version.0,
         holds: store.held_build.is_some(),
     };

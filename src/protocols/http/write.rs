@@ -68,7 +68,7 @@ impl WriteOptions {
             None => write,
         };
         let _in_flight = gateway.admit(write.name()).map_err(|full| ApiError::for_key(name, full))?;
-        planted!(JudgeTooSoon, let write = {
+        planted!(CheckConditionBeforeProposal, let write = {
             let read = wire::Read { key: write.key.clone(), detail: wire::ReadDetail::Version };
             let found = if write.needs_time() { None } else { gateway.read(read).await.ok() };
             let holds = found.is_some_and(|found| write.when.holds(found.map(|found| found.version)));

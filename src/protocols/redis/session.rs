@@ -101,7 +101,7 @@ impl Session {
 
     /// Returns a gateway handle for this connection's user. The token is checked again on each call.
     pub fn gateway(&self) -> Gateway {
-        planted!(KeepLogin if self.has_token() && matches!(self.gateway.caller(), Caller::User(_)), {
+        planted!(KeepPermissionsFromLogin if self.has_token() && matches!(self.gateway.caller(), Caller::User(_)), {
             return self.gateway.clone();
         });
         self.gateway.for_token(self.token.as_ref())
@@ -494,7 +494,7 @@ impl Session {
             // Keep the token even if the cluster has no users: the first user may be added while this connection is
             // open.
             self.token = Some(token);
-            planted!(KeepLogin, self.gateway = self.gateway.for_token(self.token.as_ref()));
+            planted!(KeepPermissionsFromLogin, self.gateway = self.gateway.for_token(self.token.as_ref()));
         }
         match caller {
             Caller::User(_) => {}

@@ -82,8 +82,8 @@ impl Host for NodeHost {
     fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let pool = match pool {
             Pool::Requests => &self.gateway.budget.requests,
-            Pool::Lists if !self.gateway.budget.responses.leaves_quarter_free(bytes) => return None,
-            Pool::Responses | Pool::Lists => &self.gateway.budget.responses,
+            Pool::RangeReads if !self.gateway.budget.responses.leaves_quarter_free(bytes) => return None,
+            Pool::Responses | Pool::RangeReads => &self.gateway.budget.responses,
             Pool::Events => &self.gateway.budget.pipelines,
         };
         Some(Box::new(pool.try_reserve_capped(bytes).ok()?))

@@ -56,7 +56,7 @@ impl Storage for NodeHost {
             // A scan across several shards is only as fresh as its stalest shard.
             let oldest = &Mutex::new(None);
             let page = move |range, rows_max, bytes_max| async move {
-                let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_part: false };
+                let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_verifiable: false };
                 let StaleRead { rows, as_of } = self.router.send_recent(origin(queue), op, freshness).await?;
                 let OpResult::Rows { rows, next } = rows else { return Err(Error::unexpected_reply("a scan")) };
                 let mut oldest = lock(oldest);

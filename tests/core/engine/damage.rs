@@ -118,7 +118,7 @@ fn a_scan_reads_the_neighbours_of_a_damaged_value_and_no_hidden_value() {
 /// An error of a turn would end the node, at each start again.
 #[test]
 fn a_damaged_value_of_a_locked_row_is_swept() {
-    fails_only_with(Bug::SweepNeedsValue, || {
+    fails_only_with(Bug::CleanupFailsOnCorruptValue, || {
         let disk = MemoryDisk::default();
         let engine = with_damaged_value(&disk);
         let mut batch = Batch::new(engine.view());
@@ -198,7 +198,7 @@ fn outlasts_a_lack_of_space() -> bool {
 fn a_wrong_block_counts_until_its_file_is_rewritten() {
     assert!(outlasts_a_lack_of_space());
     if CAN_PLANT {
-        plant(Some(Bug::VerifyPassesDamage));
+        plant(Some(Bug::ScrubReportsFalseRepair));
         assert!(!outlasts_a_lack_of_space(), "the planted bug is not noticed");
         plant(None);
     }

@@ -123,7 +123,7 @@ const RESERVE_OF_FULL_DISK: u64 = 8 << 30;
 
 #[test]
 fn a_disk_that_a_flush_has_left_almost_full_is_freed() {
-    fails_only_with(Bug::OverrateFlush, || {
+    fails_only_with(Bug::OverestimateFlushSpace, || {
         let disk = MemoryDisk::default();
         let engine = raised(&disk);
         change(&engine, Table::Log, 0..500, Some(&[1; 10_000]));
@@ -137,7 +137,7 @@ fn a_disk_that_a_flush_has_left_almost_full_is_freed() {
 /// This disk has no holes, so copies of live values would only take space.
 #[test]
 fn no_value_is_copied_into_the_last_space() {
-    fails_only_with(Bug::CollectIntoLastSpace, || {
+    fails_only_with(Bug::GcUsesLastSpace, || {
         let disk = MemoryDisk::default();
         let engine = raised(&disk);
         change(&engine, Table::Data, 0..1000, Some(&[1; 4000]));

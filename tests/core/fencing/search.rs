@@ -290,7 +290,7 @@ fn the_search_finds_the_planted_bugs() {
     if !CAN_PLANT {
         return crate::skipped::skipped("this build plants no bugs");
     }
-    for bug in [Bug::TrustCopies, Bug::AdmitUnproven, Bug::RoundSavedVersions] {
+    for bug in [Bug::AdmitStaleDataDir, Bug::AdmitPeerWithoutHandshake, Bug::RoundSavedVersions] {
         plant(Some(bug));
         let verdict = search(old_copies).and_then(|()| search(drill));
         plant(None);

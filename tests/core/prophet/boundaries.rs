@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     planted::{CAN_PLANT, plant},
     types::{Epoch, KeyRange, ShardId},
-    wire::{Activity, BoundaryOrder, LeaderlessReplica, Recovery},
+    wire::{Activity, SplitOrMergeCommand, LeaderlessReplica, Recovery},
 };
 use matrixkv_story::bugs::{Finder, finders};
 
@@ -63,12 +63,12 @@ impl Cluster {
         self.shards.clone().iter().for_each(|shard| drop(self.report(shard)));
     }
 
-    fn report(&mut self, shard: &Shard) -> Vec<ShardOrder> {
+    fn report(&mut self, shard: &Shard) -> Vec<OperatorCommand> {
         self.prophet.shard_heartbeat(shard, &shard.peers.iter().map(|peer| peer.replica).collect::<Vec<_>>())
     }
 
     /// The first store reports these idle shards, and 4,000 requests a second for these keys.
-    fn activity(&mut self, idle: &[usize], keys: &[&str]) -> Vec<BoundaryOrder> {
+    fn activity(&mut self, idle: &[usize], keys: &[&str]) -> Vec<SplitOrMergeCommand> {
         let shard_of = |key: &str| self.shards.iter().find(|shard| shard.range.contains(key.as_bytes())).unwrap().id;
         let activity = Activity {
             store: self.stores[0],
@@ -192,7 +192,7 @@ fn a_busy_shard_is_split_and_not_merged_while_the_load_lasts() {
         splits = cluster.activity(&[], &["u", "v", "w", "x"]);
         cluster.pass(2);
     }
-    assert_eq!(splits, [BoundaryOrder { shard: cluster.shards[3].id, version: 2, split_key: Some("w".into()) }]);
+    assert_eq!(splits, [SplitOrMergeCommand { shard: cluster.shards[3].id, version: 2, split_key: Some("w".into()) }]);
     assert_eq!(cluster.merged(&[3]), [""; 0]);
     (0..11).for_each(|_| cluster.pass(2));
     assert_eq!(cluster.merged(&[3]), ["t"]);

@@ -2,7 +2,7 @@
 
 use matrixkv::{
     types::{Epoch, KeyRange, ShardId},
-    wire::{LeaderlessReplica, Recovery, ServedKeys},
+    wire::{LeaderlessReplica, Recovery, OrphanedKeysServed},
 };
 
 use super::*;
@@ -56,7 +56,7 @@ impl Cluster {
         n: usize,
         leaderless: &[LeaderlessReplica],
         remnants: &[LeaderlessReplica],
-    ) -> (Vec<Recovery>, Vec<ServedKeys>) {
+    ) -> (Vec<Recovery>, Vec<OrphanedKeysServed>) {
         let node = 10 * (n as u64 + 1);
         let info = store(self.stores[n].0, node, 1);
         let missing_shards = vec![self.left.id, self.right.id];

@@ -444,7 +444,7 @@ fn a_new_member_of_an_old_cluster_ends_before_it_acknowledges_anything() {
     for _ in 0..2 {
         group.run(60);
         let second = group.members.get_mut("second:1").unwrap();
-        assert_eq!(second.prophet.exit_reason(), Some(MemberExit::OldCluster));
+        assert_eq!(second.prophet.exit_reason(), Some(MemberExit::ClusterRunsOlderRelease));
         second.restart();
         assert_eq!(second.prophet.status().members, [], "it has kept no metadata");
     }

@@ -23,7 +23,7 @@ use matrixkv::{
     },
     wire::{
         AdminRequest, JoinReply, JoinRequest, MemberInfo, MembershipQuery, ProphetReply, ProphetRequest,
-        ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreInfo, StoreOrders, StoreState,
+        ShardHeartbeat, OperatorCommand, ShardStep, StoreHeartbeat, StoreInfo, StoreHeartbeatResponse, StoreState,
     },
 };
 
@@ -115,7 +115,7 @@ impl Member {
 
     fn turn(&mut self) -> Vec<Send> {
         let mut sends = Vec::new();
-        while self.prophet.has_work() && self.prophet.exit_reason() != Some(MemberExit::OldCluster) {
+        while self.prophet.has_work() && self.prophet.exit_reason() != Some(MemberExit::ClusterRunsOlderRelease) {
             let mut batch = Batch::new(self.engine.view());
             let ready = self.prophet.ready(&mut batch).unwrap();
             self.engine.commit(batch).unwrap();
@@ -155,7 +155,7 @@ impl Member {
         }
     }
 
-    fn heartbeat(&mut self, id: StoreId, node: u64, incarnation: u64) -> Result<StoreOrders, String> {
+    fn heartbeat(&mut self, id: StoreId, node: u64, incarnation: u64) -> Result<StoreHeartbeatResponse, String> {
         match self.ask(
             node,
             ProphetRequest::StoreHeartbeat(Box::new(StoreHeartbeat {
@@ -171,7 +171,7 @@ impl Member {
         }
     }
 
-    fn shard_heartbeat(&mut self, shard: &Shard, caught_up: &[ReplicaId]) -> Vec<ShardOrder> {
+    fn shard_heartbeat(&mut self, shard: &Shard, caught_up: &[ReplicaId]) -> Vec<OperatorCommand> {
         let route = ShardRoute { leader: shard.peers.first().copied(), shard: shard.clone(), term: 6 };
         let heartbeat = ShardHeartbeat { route, caught_up: caught_up.to_vec(), down: vec![], size: 0 };
         let store = heartbeat.route.leader.unwrap().store;
@@ -182,7 +182,7 @@ impl Member {
     }
 
     /// A heartbeat with a new learner, and the next request for orders. A promotion waits until the learner is saved.
-    fn report_learner(&mut self, shard: &Shard, caught_up: &[ReplicaId]) -> Vec<ShardOrder> {
+    fn report_learner(&mut self, shard: &Shard, caught_up: &[ReplicaId]) -> Vec<OperatorCommand> {
         assert_eq!(self.shard_heartbeat(shard, caught_up), []);
         match self.ask(1, ProphetRequest::ShardHeartbeats { store: shard.peers[0].store, heartbeats: vec![] }) {
             ProphetReply::Shards { orders, .. } => orders.into_iter().filter(|order| order.shard == shard.id).collect(),
@@ -240,9 +240,9 @@ fn a_store_of_another_folder_or_an_earlier_incarnation_is_refused() {
     assert!(prophet.heartbeat(id, 10, 2).unwrap_err().contains("old copy"), "the incarnation is durable");
 }
 
-fn put(orders: &[ShardOrder]) -> Peer {
+fn put(orders: &[OperatorCommand]) -> Peer {
     match orders {
-        [ShardOrder { step: ShardStep::Put(peer), .. }] => *peer,
+        [OperatorCommand { step: ShardStep::Put(peer), .. }] => *peer,
         other => panic!("{other:?}"),
     }
 }

@@ -34,7 +34,7 @@ impl Member {
                 other => panic!("{other:?}"),
             }
         };
-        let mut sought = send(vec![]).sought_shards;
+        let mut sought = send(vec![]).lost_quorum_shards;
         sought.retain(|shard| Some(*shard) != receiving && leaderless.iter().all(|replica| replica.shard.id != *shard));
         send(sought).recover
     }

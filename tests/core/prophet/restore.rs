@@ -62,7 +62,7 @@ fn orders(prophet: &mut Member, folders: &[Folder]) -> Vec<Recovery> {
 /// so it stays while shard 800 serves.
 #[test]
 fn the_last_log_of_a_merged_shard_outlasts_the_shard_that_absorbed_it() {
-    crate::planted::fails_only_with(Bug::RestoreAbsorberFirst, restore_after_split_and_merge);
+    crate::planted::fails_only_with(Bug::RestoreDestroysMergedReplica, restore_after_split_and_merge);
 }
 
 fn restore_after_split_and_merge() {
@@ -137,7 +137,7 @@ fn restore_on_full_disks() {
     orders_for(&shards, 1);
     shards[0].peers.pop();
     shards[0].epoch.conf_ver += 1;
-    let is_added = |order: &ShardOrder| matches!(order.step, ShardStep::Put(_));
+    let is_added = |order: &OperatorCommand| matches!(order.step, ShardStep::Put(_));
     assert!(!orders_for(&shards, 1).iter().any(is_added));
 }
 

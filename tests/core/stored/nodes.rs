@@ -109,18 +109,18 @@ proptest! {
 
     #[test]
     fn a_checkup_has_the_released_bytes(
-        (node, runs_prophet, certificate_left) in any::<(u64, bool, Option<Duration>)>(),
+        (node, runs_prophet, certificate_expires_in) in any::<(u64, bool, Option<Duration>)>(),
         unreachable in pairs(),
         notes in subsequence(&NOTES[..], 0..=NOTES.len()),
     ) {
         let (mut entries, node) = (unreachable.clone(), NodeToken(node));
-        let mut checkup = HealthReport { name: "a".into(), node, runs_prophet, unreachable, certificate_left, ..HealthReport::default() };
+        let mut checkup = HealthReport { name: "a".into(), node, runs_prophet, unreachable, certificate_expires_in, ..HealthReport::default() };
         for (note, topic) in notes {
             let (own, theirs) = if note == HealthNote::ProtectedMode { ("", "protected mode") } else { ("why", "why") };
             checkup.notes.push(note.entry(own));
             entries.push((topic.into(), theirs.into()));
         }
-        assert_form(&checkup, &("a", node, runs_prophet, None::<u8>, entries, certificate_left));
+        assert_form(&checkup, &("a", node, runs_prophet, None::<u8>, entries, certificate_expires_in));
     }
 
     #[test]

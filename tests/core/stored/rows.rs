@@ -40,12 +40,12 @@ proptest! {
         let (of_user, sequence) = (anyone.scoped_to_user(&name), Sequence::new(&name, b"session", number));
         let (hash, user, in_session) = (anyone.bytes(), of_user.user_hash(), WriteId::in_session(sequence, &name));
         assert_form(&anyone, &hash);
-        assert_form(&anyone.keeping_results(true), &([0xfe_u8; 16], hash, None::<u8>));
+        assert_form(&anyone.with_stored_results(true), &([0xfe_u8; 16], hash, None::<u8>));
         assert_form(&in_session, &([0xff_u8; 16], in_session.bytes(), sequence));
-        assert_form(&in_session.keeping_results(true), &([0xfe_u8; 16], in_session.bytes(), Some(sequence)));
-        assert_form(&of_user.keeping_results(keeps), &([0xfd_u8; 16], hash, user.unwrap(), keeps));
-        assert_form(&of_user.keeping_results(keeps).spilling(true), &([0xfc_u8; 16], hash, user, keeps));
-        assert_form(&anyone.keeping_results(keeps).spilling(true), &([0xfc_u8; 16], hash, None::<u8>, keeps));
+        assert_form(&in_session.with_stored_results(true), &([0xfe_u8; 16], in_session.bytes(), Some(sequence)));
+        assert_form(&of_user.with_stored_results(keeps), &([0xfd_u8; 16], hash, user.unwrap(), keeps));
+        assert_form(&of_user.with_stored_results(keeps).spilling(true), &([0xfc_u8; 16], hash, user, keeps));
+        assert_form(&anyone.with_stored_results(keeps).spilling(true), &([0xfc_u8; 16], hash, None::<u8>, keeps));
         let judged = ConditionResult { is_done: keeps, version: Some(number) };
         assert_form(&RecentWrite::Id(anyone, judged), &(hash, keeps, Some(number)));
         assert_form(&RecentWrite::Spill, &([0xfb_u8; 16], false, None::<u8>));

@@ -212,7 +212,7 @@ fn a_connection_to_the_wrong_node_is_closed_and_its_name_resolved_again() {
         c.expect(&["asked 1"]).await;
         a.expect(&["up incarnation-1", "answer 1"]).await;
         world.net.mend_names(0);
-        a.network.judge_peer(
+        a.network.record_peer_verdict(
             Channel::Client,
             "node1:81",
             identity(2).node,

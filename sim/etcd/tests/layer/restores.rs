@@ -69,8 +69,8 @@ fn the_revision_jumps_above_every_row_and_only_once() {
         // The first repair fails after it has raised the head.
         let mut claims = 0;
         cluster.decide(move |access| {
-            claims += usize::from(access.is(Kind::Write, &rows::restore_row_key()));
-            if claims == 2 && access.is(Kind::Write, &rows::restore_row_key()) { Fate::Refuse } else { Fate::Pass }
+            claims += usize::from(access.is(Kind::Write, &rows::repair_status_key()));
+            if claims == 2 && access.is(Kind::Write, &rows::repair_status_key()) { Fate::Refuse } else { Fate::Pass }
         });
         repaired(cluster).await;
         assert_eq!(cluster.head().revision, last + RAISE);

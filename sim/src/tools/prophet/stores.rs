@@ -11,7 +11,7 @@ use matrixkv::{
     types::{
         ClusterVersion, Epoch, Incarnation, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId,
     },
-    wire::{ProphetRequest, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreInfo, StoreState},
+    wire::{ProphetRequest, ShardHeartbeat, OperatorCommand, ShardStep, StoreHeartbeat, StoreInfo, StoreState},
 };
 
 /// Ticks between heartbeats of a store.
@@ -125,7 +125,7 @@ impl Stores {
     }
 
     /// Carries out an order, if it is not late.
-    pub fn obey(&mut self, ShardOrder { shard, conf_ver, step }: ShardOrder) {
+    pub fn obey(&mut self, OperatorCommand { shard, conf_ver, step }: OperatorCommand) {
         let route = &self.shards[&shard].route;
         if route.shard.epoch.conf_ver != conf_ver
             || matches!(step, ShardStep::TransferLeader(peer) if route.leader == Some(peer))

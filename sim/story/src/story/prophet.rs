@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use matrixkv::{
     store::{Input, Send, stored_orphaned_ranges},
     types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
-    wire::{LeaderlessReplica, MembershipQuery, Recovery, Removal, ServedKeys, ShardOrder, ShardStep, StoreOrders},
+    wire::{LeaderlessReplica, MembershipQuery, Recovery, Removal, OrphanedKeysServed, OperatorCommand, ShardStep, StoreHeartbeatResponse},
 };
 
 use super::{
@@ -63,13 +63,13 @@ fn peer(store: u64, role: PeerRole) -> Peer {
 
 impl Cluster {
     /// Empty orders.
-    fn orders(&self) -> StoreOrders {
-        StoreOrders {
+    fn orders(&self) -> StoreHeartbeatResponse {
+        StoreHeartbeatResponse {
             stores: vec![],
             members: vec![],
             create: vec![],
             recover: vec![],
-            sought_shards: vec![],
+            lost_quorum_shards: vec![],
             version: ClusterVersion::BUILD,
             data_dir_version: ClusterVersion::BUILD,
             settings: Box::new(self.settings.config.settings.clone()),
@@ -95,8 +95,8 @@ impl Cluster {
 
     fn create(&mut self, shard: Shard, on: &[u64]) {
         for &id in on {
-            let orders = StoreOrders { create: vec![shard.clone()], ..self.orders() };
-            self.input(id, Input::StoreOrders(orders));
+            let orders = StoreHeartbeatResponse { create: vec![shard.clone()], ..self.orders() };
+            self.input(id, Input::StoreHeartbeatResponse(orders));
         }
     }
 
@@ -108,8 +108,8 @@ impl Cluster {
             Shard { id: shard, range, epoch, peers: vec![Peer { replica, ..peer(id, PeerRole::Voter) }] }
         });
         let recovery = Recovery { shard: SHARD, replica: ReplicaId(id * 10), new_shards: into.collect() };
-        let orders = StoreOrders { recover: vec![recovery], ..self.orders() };
-        self.input(id, Input::StoreOrders(orders));
+        let orders = StoreHeartbeatResponse { recover: vec![recovery], ..self.orders() };
+        self.input(id, Input::StoreHeartbeatResponse(orders));
     }
 
     /// Each remnant of store `id` is to go on as a shard of its own.
@@ -123,13 +123,13 @@ impl Cluster {
                 range: shard.range,
             };
             let recovery = Recovery { shard: shard.id, replica, new_shards: vec![into] };
-            self.input(id, Input::StoreOrders(StoreOrders { recover: vec![recovery], ..self.orders() }));
+            self.input(id, Input::StoreHeartbeatResponse(StoreHeartbeatResponse { recover: vec![recovery], ..self.orders() }));
         }
     }
 
     /// Prophet tells store `id` that these keys of its first replica are served.
     pub(super) fn serve_keys(&mut self, id: u64, range: KeyRange) {
-        self.input(id, Input::OrphansServed(vec![ServedKeys { replica: ReplicaId(id * 10), range }]));
+        self.input(id, Input::OrphansServed(vec![OrphanedKeysServed { replica: ReplicaId(id * 10), range }]));
     }
 
     /// Each shard is to go on with the replica of store `id`. Prophet plans at the first call, and then repeats itself.
@@ -142,13 +142,13 @@ impl Cluster {
                 self.prophet.recoveries.push(Recovery { shard: into.id, replica, new_shards: vec![into] });
             }
         }
-        let orders = StoreOrders { recover: self.prophet.recoveries.clone(), ..self.orders() };
-        self.input(id, Input::StoreOrders(orders));
+        let orders = StoreHeartbeatResponse { recover: self.prophet.recoveries.clone(), ..self.orders() };
+        self.input(id, Input::StoreHeartbeatResponse(orders));
     }
 
     /// Prophet seeks data of the first shard on store `id`. From now on it only shows the heartbeats of stores.
     pub(super) fn seek(&mut self, id: u64) {
-        self.input(id, Input::StoreOrders(StoreOrders { sought_shards: vec![SHARD], ..self.orders() }));
+        self.input(id, Input::StoreHeartbeatResponse(StoreHeartbeatResponse { lost_quorum_shards: vec![SHARD], ..self.orders() }));
         self.prophet.is_seeking = true;
     }
 
@@ -157,8 +157,8 @@ impl Cluster {
         let peers = vec![Peer { replica: ReplicaId(100 + SHARD.0), ..peer(id, PeerRole::Voter) }];
         let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST.after_quorum_loss(), peers };
         let recovery = Recovery { shard: SHARD, replica: ReplicaId::NONE, new_shards: vec![shard] };
-        let orders = StoreOrders { recover: vec![recovery], ..self.orders() };
-        self.input(id, Input::StoreOrders(orders));
+        let orders = StoreHeartbeatResponse { recover: vec![recovery], ..self.orders() };
+        self.input(id, Input::StoreHeartbeatResponse(orders));
     }
 
     /// Store `id` gets an order for its first shard at once, about a replica with a fixed id on store `on`.
@@ -175,7 +175,7 @@ impl Cluster {
         };
         let shard = self.store(id).status().routes.remove(0).shard;
         let conf_ver = conf_ver.unwrap_or(shard.epoch.conf_ver);
-        self.input(id, Input::ShardOrders(vec![ShardOrder { shard: shard.id, conf_ver, step }]));
+        self.input(id, Input::ShardOrders(vec![OperatorCommand { shard: shard.id, conf_ver, step }]));
     }
 
     /// Prophet sends store `id` an order for the shard of `key`, about the replica on store `on`. It decides on the
@@ -194,7 +194,7 @@ impl Cluster {
             ("add" | "promote" | "remove" | "lead", _) => return,
             (other, _) => panic!("no such change: {other}"),
         };
-        let order = ShardOrder { shard: shard.id, conf_ver: shard.epoch.conf_ver, step };
+        let order = OperatorCommand { shard: shard.id, conf_ver: shard.epoch.conf_ver, step };
         self.network.send(PROPHET, id, Input::ShardOrders(vec![order]));
     }
 
@@ -233,11 +233,11 @@ impl Cluster {
                 let served = heartbeat
                     .orphaned_ranges
                     .into_iter()
-                    .map(|kept| ServedKeys { replica: kept.replica, range: kept.shard.range });
+                    .map(|kept| OrphanedKeysServed { replica: kept.replica, range: kept.shard.range });
                 if served.len() > 0 {
                     self.network.send(PROPHET, id, Input::OrphansServed(served.collect()));
                 }
-                self.network.send(PROPHET, id, Input::StoreOrders(self.orders()));
+                self.network.send(PROPHET, id, Input::StoreHeartbeatResponse(self.orders()));
             }
             Send::ShardHeartbeats(heartbeats) => {
                 heartbeats.into_iter().for_each(|heartbeat| self.prophet.learn(heartbeat.route.shard));

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::{KeyRange, ShardId},
-    wire::{BoundaryOrder, DataReply, FrozenShard, OpResult, Poll, RangeOp, RangeReply, Span},
+    wire::{SplitOrMergeCommand, DataReply, FrozenShard, OpResult, Poll, RangeOp, RangeReply, Span},
 };
 
 use super::{Cluster, commands::Words, settings::SELDOM};
@@ -63,7 +63,7 @@ impl Cluster {
             }
             "idle" => {
                 let shard = self.route(words.number(1), &key()).expect("the shard is missing").shard;
-                let order = BoundaryOrder { shard: shard.id, version: shard.epoch.version, split_key: None };
+                let order = SplitOrMergeCommand { shard: shard.id, version: shard.epoch.version, split_key: None };
                 self.input(words.number(1), Input::BoundaryOrders(vec![order]));
                 return true;
             }

@@ -5,7 +5,7 @@ use matrixkv::{
     store::{Input, Ticket},
     types::{Epoch, Incarnation, KeyRange, Order, ShardRoute, StoreId},
     wire::{
-        DataReply, DataRequest, Edit, HeldView, Op, OpResult, Read, ReadDetail, Refusal, RefusalCause, ScanDetail,
+        DataReply, DataRequest, Edit, PinnedViewId, Op, OpResult, Read, ReadDetail, Refusal, RefusalCause, ScanDetail,
         Sequence, Ttl, When, Write, WriteDetail,
     },
 };
@@ -46,7 +46,7 @@ pub(super) struct Requests {
     /// Whether the cluster began with two shards.
     pub has_halves: bool,
     /// The next page of each export that has more.
-    pub next_pages: Vec<(Bytes, HeldView)>,
+    pub next_pages: Vec<(Bytes, PinnedViewId)>,
     /// The frozen shards that stores have wanted to send, the oldest first.
     pub offers: Vec<Offer>,
     /// The number of polls so far.
@@ -166,13 +166,13 @@ impl Cluster {
                     bytes_max: u32::MAX,
                     detail: ScanDetail::Values,
                     order: Order::Descending,
-                    is_part: false,
+                    is_verifiable: false,
                 }
             }
             "export" => {
                 let store = StoreId(words.number(1));
                 let incarnation = Incarnation(self.nodes[&store.0].incarnation);
-                let view = words.optional(3).map(|number| HeldView { store, incarnation, number });
+                let view = words.optional(3).map(|number| PinnedViewId { store, incarnation, number });
                 export(key, view)
             }
             "split" => Op::Split { key, pins_boundary: true },
@@ -268,7 +268,7 @@ fn set(key: &str, value: &str) -> Op {
 }
 
 /// A page of one row.
-fn export(from: Bytes, view: Option<HeldView>) -> Op {
+fn export(from: Bytes, view: Option<PinnedViewId>) -> Op {
     Op::Export { from, view, bytes_max: 1, wants_ttls: false }
 }
 

@@ -131,7 +131,7 @@ fn left_after_interrupted_flush(restarts: bool, bug: Option<Bug>) -> usize {
 fn a_row_that_an_interrupted_flush_has_written_can_be_removed() {
     for restarts in [false, true] {
         assert_eq!(left_after_interrupted_flush(restarts, None), 0);
-        assert!(left_after_interrupted_flush(restarts, Some(Bug::NewAfterStart)) > 0);
+        assert!(left_after_interrupted_flush(restarts, Some(Bug::AssumeRowAbsentAfterRestart)) > 0);
     }
 }
 

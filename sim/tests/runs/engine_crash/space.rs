@@ -87,7 +87,7 @@ fn kept_for_one_row(table: Table, bug: Option<Bug>) -> u64 {
 #[test]
 fn few_rows_with_long_values_do_not_fill_the_disk() {
     for table in [Table::Data, Table::Stage] {
-        let [kept, planted] = [None, Some(Bug::DeferForLong)].map(|bug| kept_for_one_row(table, bug));
+        let [kept, planted] = [None, Some(Bug::DeferRowsDespitePinnedExtents)].map(|bug| kept_for_one_row(table, bug));
         assert!(kept < 15 && planted > 40, "{kept} MB, and {planted} MB with the bug");
     }
 }
@@ -112,7 +112,7 @@ fn assert_little_garbage(bug: Bug, write: fn(&SimDisk, &[u64])) {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn frequent_restarts_do_not_fill_the_disk() {
-    assert_little_garbage(Bug::ForgetSlices, |disk, keys| {
+    assert_little_garbage(Bug::ForgetMovedRowsOnRestart, |disk, keys| {
         keys.chunks(1000).for_each(|keys| change(&raised(disk), keys.iter().copied(), Some(1000)));
     });
 }

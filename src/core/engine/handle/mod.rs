@@ -172,7 +172,7 @@ impl Engine {
             memtable.add(rows);
             if segments.peek().is_some() {
                 probe!(Engine, "a start goes on with an interrupted flush");
-                planted!(ResumeWithLastMark, let wal_position = wal.last_position());
+                planted!(ResumedFlushCoversWholeWal, let wal_position = wal.last_position());
                 memtable.freeze(wal_position);
             }
         }

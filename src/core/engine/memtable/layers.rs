@@ -56,7 +56,7 @@ pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
 /// written some of its rows, so later deletions must reach redb.
 pub fn clear_new_flags(layer: Layer) -> Layer {
     let clear_flag = |(mut key, value): (Key, _)| {
-        planted!(NewAfterStart, return (key, value));
+        planted!(AssumeRowAbsentAfterRestart, return (key, value));
         key.is_new = false;
         (key, value)
     };

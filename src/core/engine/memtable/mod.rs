@@ -143,7 +143,7 @@ impl Memtable {
     /// the WAL stores each value only once. Only raft entries in the active WAL segment can be referenced.
     pub fn references(&self, hints: References, changes: &BatchChanges) -> References {
         let layers = self.unfrozen();
-        planted!(QuoteOtherSegment, let layers = &self.layers);
+        planted!(ReferenceOtherWalSegment, let layers = &self.layers);
         references::resolve_hints(hints, changes, |key| layers::find(layers, Table::Log, key))
     }
 

@@ -147,7 +147,7 @@ impl ShrinkJob {
             scrub_repairs.complete(ScrubRepair::Flush);
         }
         planted!(
-            VerifyPassesDamage,
+            ScrubReportsFalseRepair,
             scrub_repairs.complete(if self.is_done() { self.scrub_repair } else { ScrubRepair::None })
         );
     }
@@ -163,7 +163,7 @@ impl ShrinkJob {
         // keeps them too. So leave enough space to flush later deletions.
         let needed = self.reserve / 4 + (tree.sizes().segment_bytes as u64).min(self.reserve / 4);
         let has_space = disk.space(parent_dir(path)).map_err(EngineError::disk)?.available >= needed;
-        planted!(CollectIntoLastSpace, let has_space = true);
+        planted!(GcUsesLastSpace, let has_space = true);
         let awaited_flush = if tree.tables().deferred.oldest_flush.is_some_and(|oldest| oldest <= awaited) {
             tree.begin_moving_deferred();
             awaited

@@ -85,7 +85,7 @@ pub fn calibrate_size_ratio(tree: &mut Tree, backlog: Backlog, live: LiveBytes, 
 /// Returns the free disk space in bytes that a flush of `backlog` may need. The result is capped at a quarter of
 /// `reserve`, which is meant to cover the largest flush.
 pub fn space_needed_for_flush(backlog: Backlog, reserve: u64) -> u64 {
-    planted!(OverrateFlush, return reserve / 4);
+    planted!(OverestimateFlushSpace, return reserve / 4);
     let pages = (backlog.rows + FLUSH_PAGES_MIN) * BLOCK_BYTES as u64;
     let rows = FILE_TO_ROW_BYTES_RATIO * backlog.bytes as u64;
     if backlog.has_frozen { reserve / 4 } else { (pages + rows).min(reserve / 4) }

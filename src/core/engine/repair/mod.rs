@@ -105,7 +105,7 @@ impl<'a> RepairView<'a> {
     }
 
     pub fn is_corruption_confirmed(&self, corrupt: &CorruptValue) -> bool {
-        planted!(ReadErrorIsDamage, return true);
+        planted!(TreatReadErrorAsCorruption, return true);
         self.tables
             .value_log
             .as_ref()

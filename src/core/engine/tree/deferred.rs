@@ -179,7 +179,7 @@ impl DeferredRows {
             let start = slots.partition_point(|slot| *all.row_at(*slot).key < **first);
             for nth in start..slots.partition_point(|slot| *all.row_at(*slot).key <= **last) {
                 are_moved[nth] |= all.run_of(slots[nth]).flush <= *flush;
-                planted!(SliceCoversLater, are_moved[nth] = true);
+                planted!(EarlierFlushCoversLaterRow, are_moved[nth] = true);
             }
         }
         probe!(Engine, are_moved.contains(&true), "a start goes on with the round of the slices");

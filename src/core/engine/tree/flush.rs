@@ -128,7 +128,7 @@ impl Flush {
         // A flush with few keys would otherwise merge only a few rows, however long its values are.
         let pinned_bytes_max = PINNED_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.bytes().1 / 2;
         let pins_too_much = tree.bytes_pinned_by_deferred() > pinned_bytes_max;
-        planted!(DeferForLong, let pins_too_much = false);
+        planted!(DeferRowsDespitePinnedExtents, let pins_too_much = false);
         let mut flush = Flush {
             number: tree.last_flush,
             base_tables,
@@ -267,7 +267,7 @@ impl Flush {
                     continue;
                 }
                 let is_replaced = self.rows.binary_search_by(|row| (row.0, &row.1).cmp(&(table, &key))).is_ok();
-                planted!(CollectReplaced, let is_replaced = false);
+                planted!(GcRewritesReplacedValue, let is_replaced = false);
                 if !is_replaced {
                     live.push((table, key, Some(Bytes::copy_from_slice(record.value))));
                 }
@@ -300,7 +300,7 @@ impl Flush {
                 records.clear();
             }
         }
-        planted!(PlaceBeforeValue, return Ok(end));
+        planted!(WritePointerBeforeValueSync, return Ok(end));
         if end > offset {
             values.sync()?;
         }
@@ -367,7 +367,7 @@ impl Flush {
         let rows = (&self.rows[part.clone()], self.are_dense.get(part.start..).unwrap_or_default());
         self.replaced_bytes +=
             write_rows_prefetched(&transaction, rows, &self.base_tables, &mut tree.extents, &tree.health)?;
-        planted!(MarkTooSoon if !is_last, self.wal_position.into_iter().try_for_each(|position| put_wal_position(&transaction, position))?);
+        planted!(MarkFlushCompleteEarly if !is_last, self.wal_position.into_iter().try_for_each(|position| put_wal_position(&transaction, position))?);
         if let Some(position) = self.wal_position.filter(|_| is_last) {
             put_wal_position(&transaction, position)?;
         }
@@ -375,9 +375,9 @@ impl Flush {
         if has_pointers && is_last {
             let oldest = remaining.oldest_flush.unwrap_or(FlushNumber::MAX);
             runs::save(self.number, run, (remaining.round_start, spans), &transaction).map_err(EngineError::disk)?;
-            planted!(ForgetRuns, runs::remove_before(self.number, &transaction).map_err(EngineError::disk)?);
+            planted!(DeleteDeferredRowsEarly, runs::remove_before(self.number, &transaction).map_err(EngineError::disk)?);
             runs::remove_before(oldest, &transaction).map_err(EngineError::disk)?;
-            planted!(FreeDeferred, let oldest = FlushNumber::MAX);
+            planted!(FreeExtentOfDeferredRows, let oldest = FlushNumber::MAX);
             free = tree.extents.free_empty(oldest);
             self.gc_extents.iter().for_each(|(offset, _)| tree.extents.set_collected(*offset, self.number));
         }
@@ -385,7 +385,7 @@ impl Flush {
             tree.extents.save(&transaction).map_err(EngineError::disk)?;
         }
         let frees_much = is_first && tree.replaced_bytes as u64 >= tree.file_bytes / ALLOCATOR_STATE_DIVISOR;
-        planted!(MarkTooSoon, let frees_much = true);
+        planted!(MarkFlushCompleteEarly, let frees_much = true);
         match frees_much || is_last {
             // Quick repair lets redb open the file immediately after a crash, however large it is.
             true => transaction.set_quick_repair(true),

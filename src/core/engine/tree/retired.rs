@@ -48,7 +48,7 @@ impl Retired {
     /// version does not need, each with its offset and the first version that could read it.
     pub fn retire_version(&mut self, tables: &Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
         let tables = Arc::downgrade(tables);
-        planted!(ReleaseUnderView, let tables = Weak::new());
+        planted!(FreeExtentUnderOpenReadView, let tables = Weak::new());
         self.versions.insert(self.current_version, tables);
         self.current_version = self.current_version.next();
         self.extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.current_version)));

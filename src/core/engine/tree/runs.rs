@@ -60,7 +60,7 @@ pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Optio
         let (key, chunk) = chunk?;
         let (flush, nth) = key.value();
         let has_slice = nth == END_MARKER_CHUNK;
-        planted!(ForgetSlices, let has_slice = false);
+        planted!(ForgetMovedRowsOnRestart, let has_slice = false);
         if has_slice {
             flushes_with_slice.push(flush);
         }

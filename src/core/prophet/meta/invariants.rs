@@ -57,7 +57,7 @@ impl MetaBeforeCommand {
     /// Whether the command advanced the policy stamp (the version number of users, settings and drains). Always true at
     /// cluster versions that have no such stamp. See [`MetaMachine::bump_policy_version`].
     fn has_new_policy_version(&self, new: &MetaMachine) -> bool {
-        self.machine.header.next_id < new.header.next_id || !migrate::stamps_policy(new.header.version)
+        self.machine.header.next_id < new.header.next_id || !migrate::policy_changes_allocate_ids(new.header.version)
     }
 
     fn check_store(&self, old: &StoreInfo, new: &MetaMachine) {

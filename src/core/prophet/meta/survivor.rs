@@ -29,7 +29,7 @@ impl MetaMachine {
     /// Advances the policy stamp: the version number by which nodes tell which cached copy of the users, settings and
     /// drains is newer. The id counter serves as that number, so this consumes an id.
     pub(super) fn bump_policy_version(&mut self) {
-        if migrate::stamps_policy(self.version()) {
+        if migrate::policy_changes_allocate_ids(self.version()) {
             self.allocate_id();
         }
     }
@@ -42,7 +42,7 @@ impl MetaMachine {
             shards: self.shards.values().cloned().collect(),
             members: self.members(),
             version: self.version(),
-            policy: migrate::stamps_policy(self.version()).then(|| self.policy()),
+            policy: migrate::policy_changes_allocate_ids(self.version()).then(|| self.policy()),
         }
     }
 

@@ -61,7 +61,7 @@ impl Prophet {
             leader.replace_recovery_round(Some(RecoveryRound { started_at, ..RecoveryRound::default() }));
         }
         // Wait long enough for every store to report which shards it leads, and which of its replicas have no leader.
-        let longest_silence = self.leader.view().stores.values().map(|report| report.info.silence_max()).max();
+        let longest_silence = self.leader.view().stores.values().map(|report| report.info.heartbeat_timeout()).max();
         if self.now.since(started_at) < self.warmup_timeout().max(longest_silence.unwrap_or_default()) {
             return;
         }

@@ -277,7 +277,7 @@ impl ApplyQueue {
         self.range_claim = Some(Box::new(claim));
     }
 
-    pub fn grant_claim(&mut self) {
+    pub fn grant_range_claim(&mut self) {
         self.is_range_claim_granted = self.range_claim.take().is_some();
     }
 }

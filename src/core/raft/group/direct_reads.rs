@@ -44,7 +44,7 @@ impl<M: Machine> Group<M> {
     pub(super) fn can_confirm_directly(&self) -> bool {
         let raft = &self.raft;
         let is_quorum = || {
-            planted!(AskerIsMajority, return true);
+            planted!(AssumeLeaderAndFollowerAreQuorum, return true);
             self.forms_quorum_with(&[ReplicaId(raft.leader_id)])
         };
         let may_request = match raft.state {
@@ -86,9 +86,9 @@ impl<M: Machine> Group<M> {
     /// Returns the response to a read confirmation request. On a leader, `time` returns the shard's current time.
     pub(crate) fn handle_confirm_request(&self, request: &Confirmation, time: impl FnOnce() -> u64) -> Confirmation {
         let has_term = request.term == self.raft.term;
-        planted!(AgreeInAnyTerm, let has_term = has_term || !self.is_leader());
+        planted!(ConfirmReadsInAnyTerm, let has_term = has_term || !self.is_leader());
         let is_quorum = self.forms_quorum_with(&[request.from]);
-        planted!(AskerIsMajority, let is_quorum = true);
+        planted!(AssumeLeaderAndFollowerAreQuorum, let is_quorum = true);
         let step = match self.read_index() {
             _ if !has_term || self.has_left => ConfirmStep::Refuse,
             Some(index) if is_quorum => ConfirmStep::ReadIndex { index, time: time() },

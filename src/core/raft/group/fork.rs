@@ -14,7 +14,7 @@ use crate::probe::probe;
 
 /// Evidence that a replica's committed log has diverged from its leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fork {
+pub struct LogDivergence {
     /// The shard whose log has diverged from its leader's.
     pub shard: ShardId,
     /// An index that this replica has committed, but at which the leader has a different entry.
@@ -35,15 +35,15 @@ pub(super) struct LogForkCheck {
 impl<M: Machine> Group<M> {
     /// Returns the evidence that this replica's committed log has diverged from its leader's, if it has. Such a replica
     /// no longer participates in its group.
-    pub fn fork(&self) -> Option<Fork> {
-        self.log_fork_check.found_at.map(|index| Fork { shard: self.shard, index })
+    pub fn fork(&self) -> Option<LogDivergence> {
+        self.log_fork_check.found_at.map(|index| LogDivergence { shard: self.shard, index })
     }
 
     /// Compares an incoming append with the committed entries before raft-rs sees it. If they conflict, the logs have
     /// diverged, and this replica stops participating in its group.
     #[inline]
     pub(super) fn check_for_forked_log(&mut self, message: &Message) {
-        planted!(IgnoreForkedLog, return);
+        planted!(IgnoreDivergedLog, return);
         let committed = self.raft.raft_log.committed;
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote if message.commit > committed => {
@@ -83,7 +83,7 @@ impl<M: Machine> Group<M> {
     /// entry, so this rule delays only a replica whose log has diverged.
     #[inline]
     pub(super) fn readable_index(&self) -> u64 {
-        planted!(IgnoreForkedLog, return self.apply_state.applied);
+        planted!(IgnoreDivergedLog, return self.apply_state.applied);
         if self.apply_state.applied_term == self.raft.term || self.is_leader() { self.apply_state.applied } else { 0 }
     }
 }

@@ -27,7 +27,7 @@ mod turn;
 mod witness;
 
 pub(crate) use apply_queue::PrefetchOutcome;
-pub use fork::Fork;
+pub use fork::LogDivergence;
 pub(crate) use majority::keeps_live_majority;
 pub use snapshot::SnapshotVerdict;
 
@@ -404,17 +404,17 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns the shard whose key range the next committed entry would take over, as in a merge. The replica applies
-    /// nothing until the store calls [`Self::grant_claim`].
-    pub(crate) fn pending_claim(&self) -> Option<&Shard> {
+    /// nothing until the store calls [`Self::grant_range_claim`].
+    pub(crate) fn pending_range_claim(&self) -> Option<&Shard> {
         // If raft-rs has just accepted a snapshot, the snapshot covers the waiting merge entry, and its rows already
         // occupy the merged key range.
         self.apply_queue.range_claim().filter(|_| self.raft.snap().is_none())
     }
 
     /// Allows the next call of [`Self::ready`] to apply the entry that takes over the key range of
-    /// [`Self::pending_claim`]. The caller guarantees that the range is free during that call.
-    pub(crate) fn grant_claim(&mut self) {
-        self.apply_queue.grant_claim();
+    /// [`Self::pending_range_claim`]. The caller guarantees that the range is free during that call.
+    pub(crate) fn grant_range_claim(&mut self) {
+        self.apply_queue.grant_range_claim();
     }
 
     /// Returns whether this replica has [stopped participating](Self::leave) in its group.

@@ -89,7 +89,7 @@ impl<M: Machine> Group<M> {
             return;
         }
         let absent = self.replicas_on(lost);
-        planted!(StayAbsent, let absent = {
+        planted!(StayUnreachableWhenQuiesced, let absent = {
             let members = self.raft.prs().iter().map(|(id, _)| *id);
             members.filter(|id| self.peers.was_lost_at_quiesce(*id)).chain(absent).collect()
         });

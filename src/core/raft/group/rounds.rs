@@ -139,7 +139,7 @@ impl<M: Machine> Group<M> {
             return false;
         }
         let has_committed = self.raft.commit_to_current_term();
-        planted!(AskTooSoon, let has_committed = true);
+        planted!(ReadIndexBeforeFirstCommit, let has_committed = true);
         if self.is_leader() { has_committed } else { self.reads.oldest_round_start().is_none() }
     }
 

@@ -200,7 +200,7 @@ impl<M: Machine> Group<M> {
         if self.has_left {
             self.raft.store().write_hard_state_up_to(self.apply_state.applied, batch);
         }
-        planted!(AppliedAhead, {
+        planted!(PersistAppliedIndexEarly, {
             let log = &self.raft.raft_log;
             if self.machine.is_some() && log.committed > self.apply_state.applied {
                 let term = log.term(log.committed).expect("what is committed is in the log");

@@ -219,7 +219,7 @@ impl Node {
         let last_in_append = append.index + append.entries.len() as u64;
         let sent = self.msgs.len();
         self.step(append);
-        planted!(IgnoreForkedLog, return);
+        planted!(IgnoreDivergedLog, return);
         if !self.commit_to_current_term()
             && let Some(response) = self.raw.raft.msgs.get_mut(sent)
         {

@@ -61,7 +61,7 @@ impl Node {
             ..Default::default()
         };
         let raw = RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!()))?;
-        planted!(IgnoreForkedLog, let may_be_restored = false);
+        planted!(IgnoreDivergedLog, let may_be_restored = false);
         Ok(Node { raw, must_skip_terms: may_be_restored })
     }
 

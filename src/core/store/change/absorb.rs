@@ -45,7 +45,7 @@ impl Absorptions {
 
     /// Returns the shards whose replicas are still waiting for the keys of a merge, and stops tracking the others.
     pub fn waiting_shards(&mut self, replicas: &Replicas) -> Vec<ShardId> {
-        self.waiting.retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.pending_claim().is_some()));
+        self.waiting.retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.pending_range_claim().is_some()));
         self.waiting.keys().copied().collect()
     }
 
@@ -84,7 +84,7 @@ impl Replica {
         let versions = self.member_versions.get_or_insert_default();
         let has_applied = |replica: &ReplicaId| versions.get(replica).is_some_and(|version| *version >= epoch.version);
         let lags = |peer: &Peer| peer.store != leader && !has_applied(&peer.replica);
-        planted!(ConfirmByMajority if 2 * peers.iter().filter(|peer| lags(peer)).count() < peers.len(), return true);
+        planted!(ConfirmMergeByMajority if 2 * peers.iter().filter(|peer| lags(peer)).count() < peers.len(), return true);
         !peers.iter().any(lags)
     }
 }
@@ -108,13 +108,13 @@ impl MergeKeyArbiter<'_> {
             targets
                 .any(|target| own.is_some_and(|own| target.range.overlaps(own)) && target.range.overlaps(&right.range))
         };
-        group.pending_claim().filter(|right| !group.has_left() || is_planned(right))
+        group.pending_range_claim().filter(|right| !group.has_left() || is_planned(right))
     }
 
     /// Returns whether a recovery must stop applying the log of `shard`, because the next entry is a merge that Prophet
     /// did not plan for.
     pub fn stops_before_merge(&self, shard: ShardId) -> bool {
-        self.replicas.active(shard).is_some_and(|group| group.pending_claim().is_some())
+        self.replicas.active(shard).is_some_and(|group| group.pending_range_claim().is_some())
             && self.awaited_right_shard(shard).is_none()
     }
 
@@ -126,9 +126,9 @@ impl MergeKeyArbiter<'_> {
             ReplicaState::Quarantined(quarantined) if !quarantined.is_removed && !quarantined.replica.is_none() => Some(quarantined.version),
             _ => None,
         };
-        planted!(LeaveOldOwners, return Vec::new());
+        planted!(MergeWaitsForStaleReplicas, return Vec::new());
         let is_old = |version: u64| {
-            planted!(EvictNewer, return true);
+            planted!(MergeDestroysNewerReplica, return true);
             version <= right.epoch.version
         };
         let mut owners = self.keys.shards_in(&right.range);
@@ -137,7 +137,7 @@ impl MergeKeyArbiter<'_> {
     }
 
     pub fn are_keys_free(&self, shard: ShardId, right: &Shard) -> bool {
-        planted!(AbsorbOverOwners, return true);
+        planted!(MergeOverLiveReplica, return true);
         self.keys.is_free(shard, &right.range) && self.keys.orphaned_ranges.are_superseded_by(&right.range, right.epoch)
     }
 }
@@ -158,7 +158,7 @@ pub fn precheck_absorb(
     };
     let end = &own.shard().range.end;
     match own.has_absorbed(right) {
-        true => Some(own.absorbed_response().into()),
+        true => Some(own.merge_status_response().into()),
         false if !end.is_empty() && *end < right.range.start => Some(RangeReply::Next(end.clone().into()).into()),
         false if is_status_check && replicas.machine_if_leader(shard).is_some() => {
             invalid("the left shard has not absorbed the frozen shard")

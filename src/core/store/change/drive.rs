@@ -21,7 +21,7 @@ use crate::{
         tokens::Proposer,
     },
     types::{Epoch, Shard, ShardId, TraceEvent},
-    wire::{BoundaryOrder, FrozenShard, RangeReply, Removal},
+    wire::{SplitOrMergeCommand, FrozenShard, RangeReply, Removal},
 };
 
 impl Store {
@@ -152,7 +152,7 @@ impl Store {
                 Ok(Some(MergeAction::Done) | None) => {}
                 Ok(Some(MergeAction::TooLarge)) => self.replicas[shard].idle = None,
                 Ok(Some(MergeAction::Freeze { epoch_version, stats })) => {
-                    let token = self.propose(shard, &Command::Freeze { epoch_version, sums: stats }, Proposer::Freeze);
+                    let token = self.propose(shard, &Command::Freeze { epoch_version, stats }, Proposer::Freeze);
                     self.jobs.merges.on_proposed(shard, token, &mut self.cx);
                 }
                 Err(EngineError::CorruptValue(_)) => {
@@ -215,7 +215,7 @@ impl Store {
             // unreadable. Usually there are none, so this blocks on the disk for only one lookup.
             let clear = || delete_within_budget(Table::Data, &right.range.start, &right.range.end, batch, &mut budget);
             if BlockingMode::Blocking.run(clear)?.is_none() {
-                self.with_group(shard, Group::grant_claim);
+                self.with_group(shard, Group::grant_range_claim);
                 self.mark_dirty(shard);
             }
         }
@@ -257,7 +257,7 @@ impl Store {
     /// heartbeats show the effect.
     pub(in crate::store) fn execute_boundary_order(
         &mut self,
-        BoundaryOrder { shard, version, split_key }: BoundaryOrder,
+        SplitOrMergeCommand { shard, version, split_key }: SplitOrMergeCommand,
     ) {
         let machine = self.replicas.machine_if_leader(shard).filter(|machine| machine.shard().epoch.version == version);
         let Some(machine) = machine.filter(|machine| !machine.has_pending_range_work()) else { return };

@@ -17,14 +17,14 @@ use crate::{
         readers::{Readers, job::BackgroundWork},
     },
     types::{Instant, ShardId},
-    wire::ShardOrder,
+    wire::OperatorCommand,
 };
 
 /// A scan of a shard's rows that must finish before a voter is removed from the membership `conf_ver`.
 struct LastCopyCheck {
     conf_ver: u64,
     /// Prophet's removal order, and the time at which it was last received.
-    order: (ShardOrder, Instant),
+    order: (OperatorCommand, Instant),
     progress: CheckProgress,
 }
 
@@ -43,8 +43,8 @@ pub struct LastCopyChecks(BTreeMap<ShardId, LastCopyCheck>);
 impl LastCopyChecks {
     /// Returns whether the leader has verified all its rows, so that it may remove a voter as Prophet's `order`
     /// demands. If not, starts or resumes the scan, and relies on Prophet to repeat the order.
-    pub fn may_remove(&mut self, order: ShardOrder, now: Instant) -> bool {
-        let ShardOrder { shard, conf_ver, .. } = order;
+    pub fn may_remove(&mut self, order: OperatorCommand, now: Instant) -> bool {
+        let OperatorCommand { shard, conf_ver, .. } = order;
         let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
             Some(LastCopyCheck { progress: CheckProgress::Done, .. }) => return true,
             Some(LastCopyCheck { progress: CheckProgress::ResumeAt(key) | CheckProgress::Paused(key), .. }) => {
@@ -64,7 +64,7 @@ impl LastCopyChecks {
         readers: &mut Readers,
         replicas: &Replicas,
         cx: &Context,
-    ) -> Result<Vec<ShardOrder>, EngineError> {
+    ) -> Result<Vec<OperatorCommand>, EngineError> {
         let mut ready_orders = Vec::new();
         self.0.retain(|shard, _| replicas.machine_if_leader(*shard).is_some());
         let mut budget = Budget::with_bytes(cx.config.snapshot_chunk_bytes);

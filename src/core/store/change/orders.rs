@@ -9,12 +9,12 @@ use crate::{
     shard::{Command, KvMachine},
     store::Store,
     types::{Peer, PeerRole, StaleMessage},
-    wire::{ShardOrder, ShardStep},
+    wire::{OperatorCommand, ShardStep},
 };
 
 impl Store {
     /// Executes Prophet's orders. More are likely to follow, so the store polls for orders at every tick for a while.
-    pub(in crate::store) fn execute_orders(&mut self, orders: Vec<ShardOrder>) {
+    pub(in crate::store) fn execute_orders(&mut self, orders: Vec<OperatorCommand>) {
         if !orders.is_empty() {
             self.reports.timers.fast_poll_until = self.cx.now + self.shard_heartbeat_interval() * 2;
         }
@@ -22,17 +22,17 @@ impl Store {
     }
 
     /// Executes one membership or leadership order. There is no response: the next heartbeat shows the effect.
-    pub(in crate::store) fn execute_order(&mut self, order: ShardOrder) {
+    pub(in crate::store) fn execute_order(&mut self, order: OperatorCommand) {
         // Defer Prophet's order while a consistent snapshot has paused writes. A shard that gets a new log entry or a
         // new leader during the pause is excluded from the snapshot, so otherwise every snapshot attempt would fail
         // during a rebalance.
         if self.jobs.consistent_snapshots.defer_order(order) {
             return;
         }
-        let ShardOrder { shard, conf_ver, step } = order;
+        let OperatorCommand { shard, conf_ver, step } = order;
         let Some(group) = self.replicas.group(shard) else { return };
         let current = group.machine().map(|machine| machine.shard().epoch.conf_ver);
-        planted!(ObeyStale, let conf_ver = current.unwrap_or(conf_ver));
+        planted!(ExecuteStaleOperator, let conf_ver = current.unwrap_or(conf_ver));
         let Some(current) = current.filter(|current| *current == conf_ver) else {
             probe!(Membership, "an order of Prophet arrives for an older membership");
             return self.trace_stale(shard, StaleMessage::OutdatedOrder);
@@ -48,7 +48,7 @@ impl Store {
                 && voters.len() <= self.cx.config.settings.max_replicas.max(REDUNDANT_VOTERS_MIN)
         };
         if matches!(step, ShardStep::Remove(peer) if peer.replica != group.replica() && is_last(peer))
-            && !self.jobs.last_copy_checks.may_remove(ShardOrder { shard, conf_ver: current, step }, self.cx.now)
+            && !self.jobs.last_copy_checks.may_remove(OperatorCommand { shard, conf_ver: current, step }, self.cx.now)
         {
             return;
         }

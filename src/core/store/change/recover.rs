@@ -110,7 +110,7 @@ impl Store {
     /// followers that missed a split, since they may hold the last copy of the split-off keys.
     pub(in crate::store) fn recovery_candidates(&self) -> Vec<LeaderlessReplica> {
         let is_recovery_planned = !self.jobs.recoveries.shards_without_quorum().is_empty();
-        planted!(IgnoreFollowerBehind, let is_recovery_planned = false);
+        planted!(RecoveryIgnoresLaggingFollower, let is_recovery_planned = false);
         self.leaderless_or_matching(|shard| is_recovery_planned && has_missed_range_change(&self.replicas[shard]))
     }
 
@@ -145,7 +145,7 @@ impl Store {
     /// Starts the recovery that Prophet ordered. The order is idempotent.
     pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
         let live_shard = self.jobs.recoveries.conflicting_live_shard(&recovery, self.cx.now);
-        planted!(TakeLivingKeys, let live_shard = None);
+        planted!(RecoverOverLiveShard, let live_shard = None);
         if let Some(live_shard) = live_shard {
             log::warn!(shard = %recovery.shard, %live_shard, "rejected a recovery: its keys belong to a shard that has a leader");
             return;

@@ -249,7 +249,7 @@ impl Splits {
             return Err(Refusal::unavailable(format!("{shard} is already being split")));
         }
         let has_unconfirmed_merge = machine.has_unconfirmed_merge();
-        planted!(SplitWhileGrown, let has_unconfirmed_merge = false);
+        planted!(SplitBeforeMergeIsConfirmed, let has_unconfirmed_merge = false);
         if has_unconfirmed_merge {
             return Err(Refusal::overloaded(format!("a replica of {shard} has not applied its last merge yet")));
         }

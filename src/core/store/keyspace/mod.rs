@@ -26,7 +26,7 @@ use crate::{
     read_trace::{self, ReadTrace},
     store::readers::job::BackgroundWork,
     types::{KeyRange, ReplicaId, ShardId, TraceEvent},
-    wire::{LeaderlessReplica, ServedKeys},
+    wire::{LeaderlessReplica, OrphanedKeysServed},
 };
 
 /// Tracks which replica, incoming snapshot, garbage range or orphaned range owns each key on a store.
@@ -37,7 +37,7 @@ pub struct KeySpace {
     pub orphaned_ranges: OrphanedRanges,
     /// Keys for which the store keeps rows of a former replica, and that Prophet has reported as served by another
     /// replica. The next ready cycle drops those rows.
-    pub orphans_served_elsewhere: Vec<ServedKeys>,
+    pub orphans_served_elsewhere: Vec<OrphanedKeysServed>,
 }
 
 impl KeySpace {
@@ -156,7 +156,7 @@ impl Store {
     /// garbage, while all others are kept as orphaned ranges. This is the only way in which readable rows may lose
     /// their replica.
     pub(super) fn release_rows(&mut self, rows: &OrphanedRange, copied: Option<&KeyRange>, batch: &mut Batch) {
-        planted!(RemoveUnprovenKeys, let copied = Some(rows.range()));
+        planted!(DeleteRowsOfMissedSplit, let copied = Some(rows.range()));
         self.keep_as_orphaned(rows, copied, batch);
         if let Some(range) = copied.and_then(|copied| copied.intersection(rows.range())) {
             self.cx.keys.discard(rows.report.shard.id, rows.report.replica, range, batch);
@@ -177,7 +177,7 @@ impl Store {
 
     /// Drops the rows kept from former replicas, wherever Prophet has reported that another replica serves their keys.
     pub(super) fn drop_orphans_served_elsewhere(&mut self, batch: &mut Batch) {
-        for ServedKeys { replica, range } in std::mem::take(&mut self.cx.keys.orphans_served_elsewhere) {
+        for OrphanedKeysServed { replica, range } in std::mem::take(&mut self.cx.keys.orphans_served_elsewhere) {
             read_trace::report(|| ReadTrace::OrphanDropped(range.clone()));
             self.cx.keys.drop_orphaned_ranges(&range, Some(replica), batch);
         }

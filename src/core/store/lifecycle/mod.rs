@@ -391,7 +391,7 @@ impl Store {
 
     /// Returns whether `replica`, or a newer replica of `shard`, was destroyed on this store.
     pub(super) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        planted!(ComeBack, return false);
+        planted!(RecreateDestroyedReplica, return false);
         self.lifecycle.min_replica_ids.get(&shard).is_some_and(|min_next| replica < *min_next)
     }
 

@@ -41,7 +41,7 @@ use crate::{
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, ShardId, TraceEvent},
     wire::{
-        ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, RefusalCause, ShardOrder,
+        ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, RefusalCause, OperatorCommand,
         ShardViewRevision, ShardViewTime,
     },
 };
@@ -70,7 +70,7 @@ struct WritePause {
     until: Instant,
     writes: Vec<PendingDataRequest>,
     /// The latest order from Prophet for each shard, deferred until the pause ends.
-    orders: BTreeMap<ShardId, ShardOrder>,
+    orders: BTreeMap<ShardId, OperatorCommand>,
 }
 
 /// One shard's part of a consistent snapshot.
@@ -171,7 +171,7 @@ impl ConsistentSnapshots {
     }
 
     /// Defers an order from Prophet until the write pause ends. Returns false if writes are not paused.
-    pub fn defer_order(&mut self, order: ShardOrder) -> bool {
+    pub fn defer_order(&mut self, order: OperatorCommand) -> bool {
         let Some(pause) = &mut self.pause else { return false };
         probe!(ConsistentSnapshots, "an order of Prophet waits for a cut");
         pause.orders.insert(order.shard, order);
@@ -179,7 +179,7 @@ impl ConsistentSnapshots {
     }
 
     /// Removes and returns Prophet's orders that were deferred during the write pause for the consistent snapshot `id`.
-    pub fn take_orders(&mut self, id: ConsistentSnapshotId) -> BTreeMap<ShardId, ShardOrder> {
+    pub fn take_orders(&mut self, id: ConsistentSnapshotId) -> BTreeMap<ShardId, OperatorCommand> {
         let pause = self.pause.as_mut().filter(|pause| pause.snapshot_id == id);
         pause.map(|pause| std::mem::take(&mut pause.orders)).unwrap_or_default()
     }
@@ -389,7 +389,7 @@ impl ConsistentSnapshots {
         let snapshot = self.pinned.get_mut(&id).expect("consistent snapshot exists");
         assert!(snapshot.candidates.is_none() && snapshot.shard_views.is_empty(), "consistent snapshot {id} has shards before its Resume step");
         snapshot.confirming = confirming;
-        planted!(CutUnconfirmed, {
+        planted!(ConsistentSnapshotWithoutQuorum, {
             let unconfirmed = std::mem::take(&mut snapshot.confirming).into_values();
             snapshot.shard_views.extend(unconfirmed.map(|shard_view| (shard_view.range.start.clone(), shard_view)));
         });

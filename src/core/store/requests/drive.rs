@@ -160,11 +160,11 @@ impl Store {
             let token = self.cx.tokens.issue();
             let is_same = candidate.has_same_log(&self.replicas);
             probe!(ConsistentSnapshots, !is_same, "the log of a shard changes during the pause of a cut");
-            planted!(CutChangedLog, let is_same = true);
+            planted!(ConsistentSnapshotWithChangedLog, let is_same = true);
             if !is_same {
                 continue;
             }
-            planted!(CutUnconfirmed, {
+            planted!(ConsistentSnapshotWithoutQuorum, {
                 confirming.insert(token, candidate);
                 continue;
             });
@@ -199,7 +199,7 @@ impl Store {
         while self.may_read_page()
             && let Some((request, pinned)) = self.jobs.consistent_snapshots.next_page_request()
         {
-            planted!(CutFromNewest, let pinned = Some(view.clone()));
+            planted!(ConsistentSnapshotReadsLatest, let pinned = Some(view.clone()));
             if let Some(page) = self.jobs.consistent_snapshots.begin_page(request, pinned, &mut self.cx.out) {
                 self.read_page(page.shard(), || ReadOutput::ConsistentSnapshotPage(page.read()))?;
             }

@@ -24,7 +24,7 @@ use crate::{
         lifecycle::replica::Replicas, pinned_view::PinnedView, readers::Readers,
     },
     types::{Incarnation, ShardId, StoreId},
-    wire::{DataReply, HeldView, OpResult, Refusal, RefusalCause},
+    wire::{DataReply, PinnedViewId, OpResult, Refusal, RefusalCause},
 };
 
 /// The number of ticks without a page request after which an export's view is released. Ten seconds by default.
@@ -62,13 +62,13 @@ impl Exports {
     }
 
     /// Returns the id of the view that the next export will pin.
-    pub fn next_view(&self, store: StoreId, incarnation: Incarnation) -> HeldView {
-        HeldView { store, incarnation, number: self.started_count + 1 }
+    pub fn next_view(&self, store: StoreId, incarnation: Incarnation) -> PinnedViewId {
+        PinnedViewId { store, incarnation, number: self.started_count + 1 }
     }
 
     /// Returns whether this store has pinned the view `held`. View numbers are only unique within one store, and only
     /// until it restarts.
-    pub fn has_view(&self, held: HeldView, cx: &Context) -> bool {
+    pub fn has_view(&self, held: PinnedViewId, cx: &Context) -> bool {
         (held.store, held.incarnation) == (cx.id, cx.incarnation) && self.in_progress.contains_key(&held.number)
     }
 
@@ -105,7 +105,7 @@ impl Exports {
     pub fn queue_page_request(
         &mut self,
         ticket: Ticket,
-        held: HeldView,
+        held: PinnedViewId,
         from: Bytes,
         bytes_max: u32,
         cx: &mut Context,
@@ -145,7 +145,7 @@ impl Exports {
             !replicas.group(export.shard).is_some_and(|group| group.is_leader()),
             "an export outlives the leadership of its replica"
         );
-        let held = HeldView { store: cx.id, incarnation: cx.incarnation, number };
+        let held = PinnedViewId { store: cx.id, incarnation: cx.incarnation, number };
         ExportPageJob { ticket, held, shard: export.shard, from, bytes_max, time: export.time, view }
     }
 

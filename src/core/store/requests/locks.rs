@@ -319,7 +319,7 @@ impl LockScheduler {
         {
             lock_request.keys.iter().take(observed.len()).for_each(|(key, _)| replica.record_lock(key.clone(), &lock_request.owner, cx));
         }
-        if let (Op::Txn(op), TxnReply::Concluded(_, settlements)) = (&request.op, response)
+        if let (Op::Txn(op), TxnReply::EvaluatedAndCommitted(_, settlements)) = (&request.op, response)
             && let TxnOp::Commit(owner, ..) = &**op
             && settlements.iter().any(|(_, effect)| effect.is_some())
         {

@@ -30,7 +30,7 @@ use crate::{
     planted,
     probe::probe,
     raft::{Group, Outcome, Refused},
-    shard::{BlockingLock, Command, ProposalContext, ReadObstacle, Reply, ShardView, Transacted, deduct_wait},
+    shard::{BlockingLock, Command, ProposalContext, ReadBlocker, Reply, ShardView, Transacted, deduct_wait},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange, Shard, ShardId, ShardRoute, StaleMessage, TraceEvent},
     wire::{DataReply, DataRequest, Found, Op, OpResult, RangeOp, Refusal, RefusalCause, TxnOp, TxnReply, Written},
@@ -122,7 +122,7 @@ impl Store {
         }
         let is_merging = self.is_merging(shard);
         planted!(FrozenReads if op.is_read(), let is_merging = false);
-        planted!(FrozenWrites | FrozenAbsorbs if !op.is_read(), let is_merging = false);
+        planted!(FrozenWrites | FrozenShardAbsorbsNeighbour if !op.is_read(), let is_merging = false);
         if is_merging {
             probe!(Routing, "a request reaches a shard that is being merged");
             return Err(Refusal::unavailable(format!("{shard} is being merged into the shard before it")));
@@ -235,7 +235,7 @@ impl Store {
         self.cx.dirty_shards.insert(shard);
         planted!(AcknowledgeBeforeCommit, {
             let is_plain =
-                matches!(&command, Command::Write(write, _) if write.id.is_none_or(|id| id.is_kept_in_row()));
+                matches!(&command, Command::Write(write, _) if write.id.is_none_or(|id| id.is_stored_in_key_row()));
             if is_plain {
                 self.cx.out.reply(ticket, DataReply::Done(OpResult::Written(Written::DONE)));
                 return Ok(());
@@ -446,16 +446,16 @@ impl Store {
             }
             read => read?,
         };
-        if let Err(ReadObstacle::Locked(blocked)) = read {
+        if let Err(ReadBlocker::Locked(blocked)) = read {
             let (request, BlockingLock(key, owner)) =
                 (self.cx.waiting.remove(token).expect("read is pending"), *blocked);
             return Ok(self.jobs.locks.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx));
         }
-        if let Err(ReadObstacle::Expired(keys)) = read {
+        if let Err(ReadBlocker::Expired(keys)) = read {
             let is_waiting = self.remove_and_read_again(shard, token, keys);
             return Ok(if is_waiting { None } else { self.refuse_read(token) });
         }
-        if let Err(ReadObstacle::NoLeaderTime) = read {
+        if let Err(ReadBlocker::NoLeaderTime) = read {
             return Ok(self.refuse_read(token));
         }
         probe!(

@@ -12,7 +12,7 @@ use crate::{
     types::{Order, ShardId},
     wire::{
         ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
-        ConsistentSnapshotStep, DataReply, HeldView, ScanDetail,
+        ConsistentSnapshotStep, DataReply, PinnedViewId, ScanDetail,
     },
 };
 
@@ -138,7 +138,7 @@ fn snapshot_row(key: &Bytes, row: GuardedRow, time: u64, bytes: &mut usize) -> O
 /// A job that reads a page of an export, other than the first.
 pub struct ExportPageJob {
     pub(super) ticket: Ticket,
-    pub(super) held: HeldView,
+    pub(super) held: PinnedViewId,
     pub(super) shard: ShardId,
     pub(super) from: Bytes,
     pub(super) bytes_max: u32,
@@ -149,7 +149,7 @@ pub struct ExportPageJob {
 
 pub struct ExportPageResult {
     pub(super) ticket: Ticket,
-    pub(super) held: HeldView,
+    pub(super) held: PinnedViewId,
     pub(super) reply: PanicOr<Result<DataReply, NotOwned>>,
 }
 

@@ -92,7 +92,7 @@ impl Polls {
             for shard in cx.keys.shards_in(&requested.range) {
                 let source = sources.source(shard, allows_followers);
                 let own = cx.keys.range_of(shard).and_then(|own| own.intersection(&requested.range));
-                planted!(PollBeyondRange, let own = own.filter(|_| source.is_none()));
+                planted!(ServeWatchBeyondRange, let own = own.filter(|_| source.is_none()));
                 let range = own.unwrap_or_else(|| requested.range.clone());
                 known.push(range.clone());
                 let Some((machine, history)) = source else {

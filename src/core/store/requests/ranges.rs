@@ -88,7 +88,7 @@ impl Store {
             op.keys().find(|key| range.contains(key) && **key != lock.owner.primary)
         });
         let locked = proposed.chain(self.replicas[shard].locked_keys(range).next()).map(|key| &key[..]).min();
-        planted!(DeleteHeld, let locked = None);
+        planted!(RangeDeleteIgnoresLock, let locked = None);
         let end = locked.into_iter().chain(first_unscanned).filter(|key| range.contains(key)).min();
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");
         match end {

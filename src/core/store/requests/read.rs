@@ -5,11 +5,11 @@ use bytes::Bytes;
 use crate::{
     engine::EngineError,
     planted,
-    shard::{self, BlockingLock, CurrentValue, NotOwned, Page, ReadObstacle, ReadStart, ShardView, VersionedValue},
+    shard::{self, BlockingLock, CurrentValue, NotOwned, Page, ReadBlocker, LinearizableReadBounds, ShardView, VersionedValue},
     store::lifecycle::replica::Replica,
     threshold::{Threshold, threshold},
     wire::{
-        DataReply, Exported, Found, HeldView, ObservedKey, Op, OpResult, RangeOp, RangeReply, Read, ReadDetail, Span,
+        DataReply, Exported, Found, PinnedViewId, ObservedKey, Op, OpResult, RangeOp, RangeReply, Read, ReadDetail, Span,
         TxnId, TxnOp, TxnReply,
     },
 };
@@ -34,7 +34,7 @@ pub struct ReadTimes {
 pub struct ReadContext<'a> {
     pub replica: &'a Replica,
     /// The view id that an export returns to its client if it has more pages.
-    pub export_view: HeldView,
+    pub export_view: PinnedViewId,
     pub times: ReadTimes,
     /// The transaction whose lock the read has already waited for, if any.
     pub waited_for: Option<TxnId>,
@@ -46,38 +46,38 @@ pub(super) fn page_limits(rows_max: u32, bytes_max: u32) -> (usize, usize) {
 }
 
 /// Reads the rows of `op`, if the shard owns them in this view.
-pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<DataReply, ReadObstacle>, EngineError> {
+pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<DataReply, ReadBlocker>, EngineError> {
     let ReadContext { export_view, times, waited_for, .. } = *reader;
-    let since = ReadStart { expiry_cutoff: times.expiry_cutoff, waited_for };
+    let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for };
     Ok(match op {
         Op::Read(read) => return read_key(shard, read, reader),
-        Op::Scan { range, rows_max, bytes_max, detail, order, is_part } => shard::scan(
+        Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable } => shard::scan(
             shard,
             range,
             *order,
             page_limits(*rows_max, *bytes_max),
             since,
             (*detail, times.now.unwrap_or(0)),
-            *is_part,
+            *is_verifiable,
         )?
         .map(DataReply::Done),
-        Op::Export { .. } if shard.time()? < times.logged_time_min => Err(ReadObstacle::Expired(Vec::new())),
+        Op::Export { .. } if shard.time()? < times.logged_time_min => Err(ReadBlocker::Expired(Vec::new())),
         Op::Export { from, bytes_max, wants_ttls, .. } => {
             let page =
                 read_export_page(shard, from, *bytes_max, export_view, wants_ttls.then_some(times.now.unwrap_or(0)))?;
-            page.map_err(|NotOwned| ReadObstacle::NotOwned)
+            page.map_err(|NotOwned| ReadBlocker::NotOwned)
         }
         Op::Txn(op) => {
             let (TxnOp::Read(keys) | TxnOp::ReadWithTime(keys)) = &**op else {
                 unreachable!("only reads wait for a read index")
             };
             let Some(newest) = reader.replica.machine() else {
-                return Ok(Err(ReadObstacle::NotOwned));
+                return Ok(Err(ReadBlocker::NotOwned));
             };
             let time = times.now.unwrap_or(0).max(shard.time()?);
             let has_ttl = |observed: &ObservedKey| observed.found.as_ref().is_some_and(|found| found.millis_left.is_some());
             match shard::read_for_txn(shard, keys, newest, (time, times.expiry_cutoff))? {
-                Ok(observed) if times.now.is_none() && observed.iter().any(has_ttl) => Err(ReadObstacle::NoLeaderTime),
+                Ok(observed) if times.now.is_none() && observed.iter().any(has_ttl) => Err(ReadBlocker::NoLeaderTime),
                 observed => observed.map(|observed| TxnReply::Observed(observed).into()),
             }
         }
@@ -108,26 +108,26 @@ fn read_key(
     shard: &ShardView,
     read: &Read,
     reader: &ReadContext,
-) -> Result<Result<DataReply, ReadObstacle>, EngineError> {
-    let Ok(row) = shard.row(&read.key)? else { return Ok(Err(ReadObstacle::NotOwned)) };
+) -> Result<Result<DataReply, ReadBlocker>, EngineError> {
+    let Ok(row) = shard.row(&read.key)? else { return Ok(Err(ReadBlocker::NotOwned)) };
     let times = reader.times;
-    let since = ReadStart { expiry_cutoff: times.expiry_cutoff, waited_for: reader.waited_for };
-    planted!(FollowerReadsPastHold if reader.replica.group().is_some_and(|group| !group.is_leader()), let since = {
-        ReadStart { waited_for: row.lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..since }
+    let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for: reader.waited_for };
+    planted!(FollowerReadsPastLock if reader.replica.group().is_some_and(|group| !group.is_leader()), let since = {
+        LinearizableReadBounds { waited_for: row.lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..since }
     });
     let found = match row.current(since) {
         CurrentValue::Free(found) | CurrentValue::BeforeLock(found) => found,
         CurrentValue::Locked(owner) => {
-            return Ok(Err(ReadObstacle::Locked(Box::new(BlockingLock(read.key.clone(), owner)))));
+            return Ok(Err(ReadBlocker::Locked(Box::new(BlockingLock(read.key.clone(), owner)))));
         }
         CurrentValue::Expired(expiry) => {
-            return Ok(Err(ReadObstacle::Expired(vec![(Bytes::copy_from_slice(&read.key), expiry)])));
+            return Ok(Err(ReadBlocker::Expired(vec![(Bytes::copy_from_slice(&read.key), expiry)])));
         }
     };
     let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.detail == ReadDetail::Ttl);
     let millis_left = match (expiry, times.now) {
         (None, _) => None,
-        (Some(_), None) => return Ok(Err(ReadObstacle::NoLeaderTime)),
+        (Some(_), None) => return Ok(Err(ReadBlocker::NoLeaderTime)),
         // Use the later time: a follower may have applied the write that set this TTL after the leader's time was
         // sampled.
         (Some(expiry), Some(now)) => Some(expiry.saturating_sub(now.max(shard.time()?)).max(1)),
@@ -145,7 +145,7 @@ pub fn read_export_page(
     shard: &ShardView,
     from: &Bytes,
     bytes_max: u32,
-    held: HeldView,
+    held: PinnedViewId,
     time: Option<u64>,
 ) -> Result<Result<DataReply, NotOwned>, EngineError> {
     let mut ttls = Vec::new();

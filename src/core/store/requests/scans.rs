@@ -11,7 +11,7 @@ use super::{
 use crate::{
     engine::{BlockingMode, EngineError},
     probe::probe,
-    shard::{self, ReadStart, ShardView},
+    shard::{self, LinearizableReadBounds, ShardView},
     store::{DetachedScan, Send, Store, Ticket, panic_guard::catch_panic, readers::prefetch},
     threshold::{Threshold, threshold},
     types::TraceEvent,
@@ -34,14 +34,14 @@ impl DetachedScan {
 
     /// Reads the scan's page from its view.
     pub fn read(&self, blocking_mode: BlockingMode) -> ScanResult {
-        let Op::Scan { range, rows_max, bytes_max, detail, order, is_part } = &self.request.op else {
+        let Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable } = &self.request.op else {
             unreachable!("only scans are detached")
         };
         let limits = page_limits(*rows_max, *bytes_max);
         let rows = ShardView::new(&self.view, self.request.shard);
-        let since = ReadStart { expiry_cutoff: self.expiry_cutoff, waited_for: None };
+        let since = LinearizableReadBounds { expiry_cutoff: self.expiry_cutoff, waited_for: None };
         match catch_panic(|| {
-            blocking_mode.run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time), *is_part))
+            blocking_mode.run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time), *is_verifiable))
         }) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
             Ok(Err(EngineError::NotCached(_))) => ScanResult::Cold,

@@ -130,7 +130,7 @@ impl Store {
     /// were released.
     pub fn throttle_writes(&mut self, now: Instant, lag: FlushLag) -> usize {
         self.disk.throttle.lag = lag;
-        planted!(OutrunFlush, self.disk.throttle.lag = FlushLag::None);
+        planted!(SkipWriteThrottling, self.disk.throttle.lag = FlushLag::None);
         if self.disk.throttle.lag < FlushLag::Overdue {
             self.release_follower_work(now);
         }
@@ -168,7 +168,7 @@ fn bytes_of(append: &RaftMessage) -> usize {
 
 fn is_throttleable_write(op: &Op) -> bool {
     matches!(op, Op::Write(_))
-        || matches!(op, Op::Txn(op) if op.may_grow() && (op.is_swap() || !matches!(**op, TxnOp::Commit(..))))
+        || matches!(op, Op::Txn(op) if op.may_grow() && (op.is_commit_without_locks() || !matches!(**op, TxnOp::Commit(..))))
 }
 
 #[cfg(test)]

@@ -185,7 +185,7 @@ impl Store {
         // already in progress for this shard, it restarts, so that it covers these rows too.
         probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
         self.cx.keys.garbage.add_with_grace_period(shard, self.cx.config.group.election_ticks as u64, batch);
-        planted!(SweepSkippedHalf, return);
+        planted!(DeleteRowsOfSkippedSplit, return);
         let group = self.replicas.group(shard).expect("replica is open after checking the snapshot");
         let rows = OrphanedRange::new(group, group.machine().expect("only a replica with data skips a split"));
         self.keep_as_orphaned(&rows, Some(range), batch);

@@ -52,7 +52,7 @@ impl Installing {
         if !self.to_clear.is_empty() {
             return Ok(false);
         }
-        planted!(ClearAgain, self.is_cleared = true);
+        planted!(ClearSnapshotRowsTwice, self.is_cleared = true);
         if !self.is_cleared {
             self.is_cleared = true;
             self.write(batch);

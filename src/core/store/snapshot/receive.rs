@@ -249,7 +249,7 @@ impl IncomingSnapshots {
             }
             None => self.discard(incoming.stage_id),
         }
-        planted!(KeepReservation, return);
+        planted!(KeepRangeOfAbortedSnapshot, return);
         keys.end_reservation(shard);
     }
 

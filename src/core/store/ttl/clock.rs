@@ -75,7 +75,7 @@ impl Ttls {
     /// Advances all shard clocks by a process stall of `length` that ended at `now`, and that the store's time does not
     /// include.
     pub fn record_stall(&mut self, replicas: &mut Replicas, length: Duration, now: Instant) {
-        planted!(IgnoreStalls, return);
+        planted!(TtlsIgnoreProcessPauses, return);
         self.last_stall = Some(Stall { ended: now, length });
         for Replica { ttl, .. } in replicas.iter_mut() {
             if let Some(clock) = &mut ttl.clock {

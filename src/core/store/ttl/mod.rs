@@ -110,7 +110,7 @@ impl Ttls {
             Box::new(ExpiryState::new(group, machine, cx.now))
         });
         let clock = ttl.clock.get_or_insert(ShardClock { since: cx.now, time: 1, has_gap: false });
-        planted!(OwnTime, *clock = ShardClock { since: Instant(1), time: 1, has_gap: false });
+        planted!(UseNodeClockForTtls, *clock = ShardClock { since: Instant(1), time: 1, has_gap: false });
         expiries.time = clock.at(cx.now).max(machine.time());
         expiries.queue_capacity = keys.max(QUEUE_KEYS_MIN).min(QUEUE_KEYS_MAX.get());
         Some((expiries, machine))
@@ -123,7 +123,7 @@ impl Ttls {
             return;
         }
         let has_applied_all = replica.group().is_some_and(Group::has_applied_own_term);
-        planted!(WalkTooSoon, let has_applied_all = true);
+        planted!(ScanTtlsBeforeOwnTerm, let has_applied_all = true);
         if has_applied_all
             && let Some((expiries, machine)) = self.expiries(replica, cx)
             && std::mem::take(&mut expiries.must_scan)
@@ -329,7 +329,7 @@ fn scan_rows(
         let row = header.row;
         if let Some(lock) = row.lock {
             probe!(Ttls, "a leader finds a hold on its walk");
-            planted!(MissOldHolds, continue);
+            planted!(MissLocksOfEarlierLeaders, continue);
             read_trace::report(|| ReadTrace::TtlOrLockFound(key.clone().into()));
             locks.push((key.into(), lock.owner));
         } else if let Some(expiry) = row.next_expiry(machine.outage_millis()) {

@@ -38,12 +38,12 @@ impl Ttls {
         let counted = expiries.time;
         let has_waited = cx.now.since(expiries.leader_since) >= WALL_CLOCK_WAIT;
         let wall = self.wall_clocks.voters_time(machine.shard(), cx.now);
-        if !wall.is_some_and(WallTime::is_precise) && machine.has_offsets() && !has_waited {
+        if !wall.is_some_and(WallTime::is_precise) && machine.has_wall_clock_offsets() && !has_waited {
             probe!(Ttls, "a restarted leader waits for the wall clocks of its voters");
             return;
         }
         let by_wall = wall.map_or(0, |wall| machine.shard_time_at(wall));
-        planted!(IgnoreStops, let by_wall = 0);
+        planted!(TtlsIgnoreDowntime, let by_wall = 0);
         probe!(Ttls, by_wall > counted, "a restarted leader counts its downtime by the wall clocks");
         replica.ttl.clock = Some(ShardClock { since: cx.now, time: counted.max(by_wall), has_gap: false });
     }
@@ -62,7 +62,7 @@ impl Ttls {
         let time = expiries.time;
         let ends_outage = expiries.has_had_outage;
         let is_logged =
-            wall.is_none_or(|wall| machine.offsets_match(time, wall)) || expiries.pending_clock_proposals > 0;
+            wall.is_none_or(|wall| machine.wall_clock_offsets_match(time, wall)) || expiries.pending_clock_proposals > 0;
         (ends_outage && precedes_timestamp || !is_logged).then_some(Command::SetClock { time, ends_outage, wall })
     }
 

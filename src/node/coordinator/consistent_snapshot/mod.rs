@@ -272,7 +272,7 @@ impl ConsistentSnapshotCoordinator {
             else {
                 return Err(Error::unexpected_reply("a snapshot request"));
             };
-            if order == Order::Descending && *part.start < *page.end && part.reaches_beyond(&page.end) {
+            if order == Order::Descending && *part.start < *page.end && part.extends_past(&page.end) {
                 // The range extends into a later shard that this node did not know, and a descending scan must start in
                 // the last shard. Retry from that shard's start. The request above has cached the locations of all
                 // shards of the snapshot, except those whose stores did not respond.
@@ -329,7 +329,7 @@ impl ConsistentSnapshotCoordinator {
         let mut committed = BTreeMap::new();
         let mut bytes = 0;
         for ConsistentSnapshotRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
-            planted!(CutIgnoresAnchor, let writer = None);
+            planted!(ConsistentSnapshotIgnoresPrimaryLock, let writer = None);
             if let Some((owner, version)) = writer {
                 let effects: &BTreeMap<Bytes, Option<Effect>> = match committed.entry(owner.id) {
                     Entry::Occupied(known) => known.into_mut(),

@@ -127,7 +127,7 @@ impl ConsistentSnapshotCoordinator {
         self.router.env().spawn("ask for a shared cut", async move {
             let shared = match &host {
                 Some(address) => coordinator.call_host(address, needed).await,
-                None => coordinator.host_shared(needed).await,
+                None => coordinator.await_hosted_snapshot(needed).await,
             };
             let _ = sender.send(shared.map(|SharedSnapshot { id, shard_views }| {
                 lock(&coordinator.cache).add_reader(id, shard_views, coordinator.router.env().now());
@@ -175,7 +175,7 @@ impl ConsistentSnapshotCoordinator {
 
     /// Waits, on behalf of one reader, for the next snapshot that this node takes for scans to share. The reader must
     /// call [`Self::release_shared`] afterwards.
-    pub async fn host_shared(&self, needed: KeyRange) -> Result<SharedSnapshot, String> {
+    pub async fn await_hosted_snapshot(&self, needed: KeyRange) -> Result<SharedSnapshot, String> {
         let (reply, receiver) = oneshot::channel();
         let was_running = {
             let mut host = lock(&self.host_state);

@@ -53,7 +53,7 @@ pub(crate) async fn read(
     request.check_revision(&draft.view).await?;
     let mut cursor = RangeCursor::new(draft, request, request.keys_to_read());
     let mut response = RangeResponse::default();
-    let mut budget = Some(Budget::new(cache.host(), Pool::Lists, BUFFERED_PAGES_MAX * cache.limits().part_bytes));
+    let mut budget = Some(Budget::new(cache.host(), Pool::RangeReads, BUFFERED_PAGES_MAX * cache.limits().part_bytes));
     let mut keys = 0;
     let mut bytes = 0;
     loop {

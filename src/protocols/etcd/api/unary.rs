@@ -82,7 +82,7 @@ impl Session {
     pub async fn range(&self, route: &Route, request: Bytes) -> Result<RangeResult, Status> {
         let bytes = request.len();
         let range = decode::<RangeRequest>(request)?;
-        let pool = if range.range_end.is_empty() { Pool::Responses } else { Pool::Lists };
+        let pool = if range.range_end.is_empty() { Pool::Responses } else { Pool::RangeReads };
         let is_list = !range.range_end.is_empty() && range.is_ascending();
         let txn = TxnRequest::from_op(RequestOp { request_range: Some(range), ..RequestOp::default() });
         let key = txn.first_key();

@@ -38,7 +38,7 @@ pub const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
 /// Returns the key of the row that records whether the keyspaces have been repaired after a restore from volume
 /// snapshots. It holds the number of the last restore whose repair is complete. During a repair it holds a zero
 /// followed by a random number that identifies the attempt. The row is absent if the cluster was never restored.
-pub fn restore_row_key() -> Bytes {
+pub fn repair_status_key() -> Bytes {
     [RESERVED, b"r"].concat().into()
 }
 
@@ -317,14 +317,14 @@ impl RowKeys {
     }
 
     /// Returns the key of the single row in which older releases stored the fencing token for applying the log. It is
-    /// also the prefix of the keys of [`Self::lane_fences`], which replace it.
+    /// also the prefix of the keys of [`Self::fence_rows`], which replace it.
     pub fn legacy_fence(&self) -> Bytes {
         self.key(b'q', &[], &[])
     }
 
     /// Returns the keys of the *fence rows*, which hold the fencing token for applying the log to the per-key rows.
     /// There is one for each transaction that may run concurrently.
-    pub fn lane_fences(&self) -> impl Iterator<Item = Bytes> {
+    pub fn fence_rows(&self) -> impl Iterator<Item = Bytes> {
         (0..FENCE_ROWS).map(|lane| self.key(b'q', &[], &[lane]))
     }
 

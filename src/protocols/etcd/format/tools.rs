@@ -9,7 +9,7 @@ use super::rows::RowKeys;
 /// rows) from writing.
 ///
 /// A tool closes a keyspace by removing its [applier row](RowKeys::applier). An applier's writes are conditional not on
-/// that row but on the tokens in its [fence rows](RowKeys::lane_fences), so those must be removed in the same
+/// that row but on the tokens in its [fence rows](RowKeys::fence_rows), so those must be removed in the same
 /// transaction. Fence rows are also never restored from a backup, because an old token would let a delayed write from
 /// that time succeed.
 pub fn fence_appliers(mut program: Program) -> Program {
@@ -18,7 +18,7 @@ pub fn fence_appliers(mut program: Program) -> Program {
         let Step::Write(key, edit, _) = step else { continue };
         let Some(rows) = RowKeys::keyspace_of(key).map(RowKeys::for_keyspace) else { continue };
         if *key == rows.applier() {
-            lanes.extend(rows.lane_fences());
+            lanes.extend(rows.fence_rows());
         } else if key.starts_with(&rows.legacy_fence()) {
             *edit = Edit::Remove;
         }

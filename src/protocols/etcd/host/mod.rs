@@ -115,7 +115,7 @@ pub enum Pool {
     Responses,
     /// Memory for the responses to range reads. It comes from the pool of [`Self::Responses`], but must leave a quarter
     /// of that pool for other responses unless the pool is entirely unused.
-    Lists,
+    RangeReads,
     /// Memory for events that watchers have not read yet, and for large range responses that are streamed.
     Events,
 }

@@ -170,7 +170,7 @@ impl<'a> View<'a> {
         let stored = StoredPage::read(self.cache, range, spec, &before, self.cache.read_queues().queue()).await?;
         let bytes = stored.page.bytes();
         page_permit.iter_mut().for_each(|page_permit| page_permit.shrink(bytes));
-        let pool = if spec == PageSpec::Key { Pool::Responses } else { Pool::Lists };
+        let pool = if spec == PageSpec::Key { Pool::Responses } else { Pool::RangeReads };
         let mut budget = Budget::new(self.cache.host(), pool, usize::MAX);
         budget.charge(bytes)?;
         Ok(Prefetched { range: range.clone(), spec, stored, _page_permit: page_permit, _memory: budget.into_permits() })

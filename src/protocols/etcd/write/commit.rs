@@ -158,7 +158,7 @@ impl<'a> Committer<'a> {
         writes.extend(row.clone().map(|row| (rows.log(next.revision), Edit::Put(row))));
         writes.push((rows.head(), Edit::Put(next_row.clone())));
         let unchanged = self.head_row.clone().map_or(Test::When(When::Absent), Test::Value);
-        planted!(EtcdCommitOnAnyHead, let unchanged = Test::When(When::Always));
+        planted!(EtcdCommitWithoutConflictCheck, let unchanged = Test::When(When::Always));
         let mut conditions = vec![(rows.head(), unchanged)];
         if row.is_some() && self.head.is_unused() && !self.cache.name.is_empty() {
             // The first write to a user's keyspace must not race with `ctl etcd give`, which assigns the default

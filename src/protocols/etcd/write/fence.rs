@@ -77,7 +77,7 @@ impl<'a> FencedWriter<'a> {
             return Ok(());
         }
         let token = self.token().await?;
-        let fences = self.cache.rows.lane_fences();
+        let fences = self.cache.rows.fence_rows();
         let shards = self.by_shard(writes);
         probe!(Etcd, shards.len() > 1, "an etcd applier writes several shards at once");
         let shards = Mutex::new(shards);
@@ -109,7 +109,7 @@ impl<'a> FencedWriter<'a> {
         let token = self.cache.host().random();
         let rows = &self.cache.rows;
         let writes =
-            rows.lane_fences().chain([rows.legacy_fence()]).map(|fence| (fence, Edit::Put(number_value(token))));
+            rows.fence_rows().chain([rows.legacy_fence()]).map(|fence| (fence, Edit::Put(number_value(token))));
         // It is safe if this write fails and takes effect later. Its token has never been used, so it authorizes no old
         // transaction. It only invalidates the token in use at that time, which is then replaced.
         let result = self

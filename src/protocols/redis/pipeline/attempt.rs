@@ -102,7 +102,7 @@ impl CommandBatch {
     ) -> Result<Option<Vec<ReservedReply>>, CommandError> {
         let _in_flight = self.admit(commands.iter().all(|command| is_read(command.per_key))).await?;
         let keys = keys_to_read(commands);
-        let UnlockedRead { seen: observed, is_atomic } = self.read_unlocked_keys(&keys).await?;
+        let UnlockedRead { key_states: observed, is_atomic } = self.read_unlocked_keys(&keys).await?;
         let mut plan = GroupPlan::new(commands, &keys, observed, self.clock(), self.gateway.limits.value_bytes_max);
         if plan.command_count() == 0 {
             return Ok(None);
@@ -149,7 +149,7 @@ impl CommandBatch {
         for (_, needs_value) in &mut keys {
             *needs_value = false;
         }
-        let unchanged = plan.commands_unchanged_in(&self.read_unlocked_keys(&keys).await?.seen);
+        let unchanged = plan.commands_unchanged_in(&self.read_unlocked_keys(&keys).await?.key_states);
         probe!(Transactions, unchanged < plan.command_count(), "a key of a pipeline changes between its two reads");
         // If the first command reads only one key, its result is valid by itself even if that key has changed since.
         Ok(if commands[0].per_key.0.len() == 1 { unchanged.max(1) } else { unchanged })
@@ -157,7 +157,7 @@ impl CommandBatch {
 
     async fn read_unlocked_keys(&self, keys: &[(Bytes, bool)]) -> Result<UnlockedRead, CommandError> {
         if keys.is_empty() {
-            return Ok(UnlockedRead { seen: Vec::new(), is_atomic: true });
+            return Ok(UnlockedRead { key_states: Vec::new(), is_atomic: true });
         }
         self.with_deadline(true, self.gateway.read_once(keys, REPLIES_BYTES_MAX.get())).await
     }

@@ -1,5 +1,5 @@
 //! Repairs the keyspaces after the cluster has been restored from volume snapshots. One node [repairs](repair) all of
-//! them and raises their revisions. The *restore row*, [`rows::restore_row_key`], records the restore for which this is
+//! them and raises their revisions. The *restore row*, [`rows::repair_status_key`], records the restore for which this is
 //! complete.
 //!
 //! Invariants:
@@ -48,11 +48,11 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
         return Ok(());
     }
     let deadline = host.now() + shared.limits.request_timeout / 2;
-    while !is_done(shared.storage.get(rows::restore_row_key()).await?.as_ref(), restore) {
+    while !is_done(shared.storage.get(rows::repair_status_key()).await?.as_ref(), restore) {
         if host.now() >= deadline {
             return Err(Error::unavailable("the keyspaces are being repaired after a restore from snapshots"));
         }
-        match host.leader_of(&rows::restore_row_key(), 0) {
+        match host.leader_of(&rows::repair_status_key(), 0) {
             Some(node) if node != host.identity().1 => {
                 let call = Call { command: Some(Command::Repair(Empty {})), ..Call::default() };
                 // Ignore the result: the next iteration reads the repair's status row, which shows whether the repair
@@ -67,11 +67,11 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
 }
 
 /// Starts repairing the keyspaces, if this node leads the shard of the [row with the repair's
-/// status](rows::restore_row_key). Only that leader may start a repair, because starting one overwrites the row and so
+/// status](rows::repair_status_key). Only that leader may start a repair, because starting one overwrites the row and so
 /// aborts any repair in progress. Several nodes would keep aborting each other.
 pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
     let host = &shared.host;
-    let leads = host.leader_of(&rows::restore_row_key(), 0) == Some(host.identity().1);
+    let leads = host.leader_of(&rows::repair_status_key(), 0) == Some(host.identity().1);
     if !leads || host.restore_number() == 0 {
         return;
     }
@@ -94,7 +94,7 @@ fn is_done(row: Option<&Bytes>, restore: u64) -> bool {
 async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restore_number();
-    let mut fence = RepairFence { storage: &*shared.storage, row: shared.storage.get(rows::restore_row_key()).await? };
+    let mut fence = RepairFence { storage: &*shared.storage, row: shared.storage.get(rows::repair_status_key()).await? };
     // Stop if the keyspaces are already repaired for this restore. If the row has a higher restore number, stop too:
     // this node has not learned of the latest restore yet.
     if fence.row.as_ref().is_some_and(|row| *row >= number_value(restore)) {
@@ -111,7 +111,7 @@ async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     fence.replace(number_value(restore)).await
 }
 
-/// Makes each write of a repair conditional on the [row with the repair's status](rows::restore_row_key) being
+/// Makes each write of a repair conditional on the [row with the repair's status](rows::repair_status_key) being
 /// unchanged, so that the writes of a superseded repair fail.
 struct RepairFence<'a> {
     storage: &'a dyn Storage,
@@ -120,7 +120,7 @@ struct RepairFence<'a> {
 
 impl RepairFence<'_> {
     async fn replace(&mut self, row: Bytes) -> Result<(), Error> {
-        self.write(vec![(rows::restore_row_key(), Edit::Put(row.clone()))]).await?;
+        self.write(vec![(rows::repair_status_key(), Edit::Put(row.clone()))]).await?;
         self.row = Some(row);
         Ok(())
     }
@@ -130,7 +130,7 @@ impl RepairFence<'_> {
             return Ok(());
         }
         let program = Program {
-            conditions: vec![(rows::restore_row_key(), self.row.clone().map_or(Test::When(When::Absent), Test::Value))],
+            conditions: vec![(rows::repair_status_key(), self.row.clone().map_or(Test::When(When::Absent), Test::Value))],
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
             otherwise: Vec::new(),
         };
