@@ -47,7 +47,7 @@ impl Limits {
     /// Returns how many bytes the reads in one ready cycle of a store may return in total. The last value may exceed
     /// the limit. A separate limit is needed because these bytes are not yet charged to the memory budget for
     /// responses.
-    pub fn turn_response_bytes_max(&self) -> u64 {
+    pub fn cycle_response_bytes_max(&self) -> u64 {
         self.memory() / 32
     }
 

@@ -30,7 +30,7 @@ const PATROL_BATCH_SIZE: Threshold<usize> = threshold!("patrolled-shards", 4096)
 /// rest wait for the periodic check of all shards.
 const RECHECK_BATCH_SIZE: usize = 16;
 /// Maximum number of operators that one scheduler starts per scheduling round.
-const OPERATORS_PER_TURN: Threshold<usize> = threshold!("started-operators", 64);
+const OPERATORS_PER_CYCLE: Threshold<usize> = threshold!("started-operators", 64);
 /// Maximum number of recent decisions kept for administrators.
 const DECISIONS_MAX: usize = 64;
 
@@ -301,7 +301,7 @@ impl Prophet {
         let (kind, schedule) = scheduler::ALL[nth];
         let mut scan = std::mem::take(self.leader.get_mut().scheduler_scan(nth));
         scan.begin_round();
-        for _ in 0..OPERATORS_PER_TURN.get() {
+        for _ in 0..OPERATORS_PER_CYCLE.get() {
             let cluster = self.scheduling_view().filter(|cluster| cluster.limit_reached(kind).is_none());
             let found = cluster.and_then(|cluster| schedule(&cluster, &mut scan));
             if found.is_none_or(|(shard, draft)| self.start_operator(shard, draft).is_err()) {

@@ -447,7 +447,7 @@ impl StoreConfig {
             value_bytes_max: config.limits.value_bytes_max,
             requests_max: config.limits.requests_in_flight_max * 8,
             requests_bytes_max: config.limits.requests_bytes_max(),
-            response_bytes_max: config.limits.turn_response_bytes_max(),
+            response_bytes_max: config.limits.cycle_response_bytes_max(),
             disk_reserve: config.limits.disk_reserve,
             min_unfenced_replica: ReplicaId::NONE,
             snapshot_chunk_bytes: config.snapshot.snap_chunk_size.min(config.limits.chunk_bytes_max()),

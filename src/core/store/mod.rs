@@ -12,7 +12,7 @@
 //! - a shard has at most one replica on a store ([`lifecycle`]), and each key has at most one owner ([`keyspace`])
 //!   (asserted in `keyspace/mod.rs`);
 //! - a raft message is addressed to one replica id. Another replica of the same shard never processes the message, but
-//!   may conclude from it that it was removed (asserted in `store/turn.rs`);
+//!   may conclude from it that it was removed (asserted in `store/ready_cycle.rs`);
 //! - each admitted request gets exactly one response, at the latest when the role or term of its replica changes
 //!   (asserted in `store/invariants.rs`, asserted in `driver/mailbox.rs`).
 
@@ -48,7 +48,7 @@ mod stored_locks;
 mod ticket;
 mod tokens;
 mod ttl;
-mod turn;
+mod ready_cycle;
 
 use std::collections::BTreeSet;
 
@@ -88,7 +88,7 @@ use self::{
     snapshot::{receive::IncomingSnapshots, send::OutgoingSnapshots},
     tokens::Proposer,
     ttl::Ttls,
-    turn::TurnState,
+    ready_cycle::CycleState,
 };
 use crate::{
     engine::{EngineError, Table, View},
@@ -106,7 +106,7 @@ pub struct Store {
     lifecycle: Lifecycle,
     peers: Peers,
     disk: DiskState,
-    turn: TurnState,
+    cycle: CycleState,
     reports: Reports,
 }
 
@@ -181,7 +181,7 @@ impl Store {
             lifecycle: Lifecycle::default(),
             peers: Peers::default(),
             disk: DiskState::default(),
-            turn: TurnState::default(),
+            cycle: CycleState::default(),
             reports: Reports::default(),
         };
         store.cx.keys.garbage.restart_grace_period(store.cx.config.group.election_ticks as u64);

@@ -30,13 +30,13 @@ use crate::{metrics::Metrics, status::LastTick};
 
 /// The maximum number of inputs per ready cycle. This bounds the size of the cycle's write batch, and how long a tick
 /// can be delayed.
-const INPUTS_PER_TURN: Threshold<usize> = threshold!("turn-inputs", 1024);
+const INPUTS_PER_CYCLE: Threshold<usize> = threshold!("turn-inputs", 1024);
 /// The input bytes after which a ready cycle accepts no more inputs. The cycle's write batch and messages hold several
 /// copies of these bytes.
-const BYTES_PER_TURN: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
-/// The lower bound for the input bytes that one ready cycle may accept, a limit that shrinks below [`BYTES_PER_TURN`]
+const BYTES_PER_CYCLE: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
+/// The lower bound for the input bytes that one ready cycle may accept, a limit that shrinks below [`BYTES_PER_CYCLE`]
 /// if WAL segments are small.
-const BYTES_PER_TURN_MIN: usize = 128 << 10;
+const BYTES_PER_CYCLE_MIN: usize = 128 << 10;
 
 /// The maximum number of ticks by which the state machine's time advances between two clock readings. Without this cap,
 /// a clock jump or a paused process would make all peers look unresponsive.
@@ -70,7 +70,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
     fn set_clocks(&mut self, _now: Instant, _unix_time: Duration, _stall: Duration) {}
     fn step(&mut self, now: Instant, input: Self::Input);
     fn has_work(&self) -> bool;
-    fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Self::Send>, EngineError>;
+    fn ready(&mut self, batch: &mut Batch) -> Result<CycleOutput<Self::Send>, EngineError>;
     fn advance(&mut self) -> Vec<Self::Send>;
     /// Replaces [`Self::advance`] after a write batch was staged, which means that it is synced in the background and
     /// not durable yet. `_batch` is its number.
@@ -107,7 +107,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
 }
 
 /// The output of one ready cycle, as returned by [`DrivenMachine::ready`].
-pub(crate) struct Turn<S> {
+pub(crate) struct CycleOutput<S> {
     pub send_before_commit: Vec<S>,
     pub send_after_commit: Vec<S>,
     pub trace_events: Vec<TraceEvent>,
@@ -211,8 +211,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         // The entries and rows of a ready cycle must fit into a WAL segment, together with those of the preceding
         // cycles.
         let room = self.engine.segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
-        let bytes_max = BYTES_PER_TURN.get().min(room.max(BYTES_PER_TURN_MIN));
-        while count < INPUTS_PER_TURN.get() && bytes < bytes_max {
+        let bytes_max = BYTES_PER_CYCLE.get().min(room.max(BYTES_PER_CYCLE_MIN));
+        while count < INPUTS_PER_CYCLE.get() && bytes < bytes_max {
             let next = match inbox.try_recv() {
                 Ok(next) => Some(next),
                 Err(mpsc::error::TryRecvError::Disconnected) => None,
@@ -257,7 +257,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let is_tick = self.env.now() >= self.next_tick;
         if is_tick && self.is_sync_overdue() {
             probe!(Commits, "a store waits for a sync that has taken a whole tick");
-            let _guard = self.setup.watchdog.begin_turn();
+            let _guard = self.setup.watchdog.begin_cycle();
             self.syncs.completed().await;
         }
         poll_immediate(self.syncs.completed()).await;
@@ -273,7 +273,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let has_work = self.machine.has_work();
         if has_work {
             let began = self.machine.is_copying_under_load().then(|| self.env.now());
-            self.turn().await?;
+            self.run_cycle().await?;
             began.into_iter().for_each(|began| self.pacer.pause_after_slice(began, self.env.now()));
         }
         self.syncs.start_if_needed(&self.env, &self.engine, &self.setup.data_dir, is_tick);
@@ -322,14 +322,14 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     }
 
     /// Runs one ready cycle: collects the state machine's writes, commits or stages them, and sends its messages.
-    async fn turn(&mut self) -> Result<(), EngineError> {
+    async fn run_cycle(&mut self) -> Result<(), EngineError> {
         // The state machine reads rows on this thread, and a read can hang on the disk just like a commit.
         let watchdog = self.setup.watchdog.clone();
-        let _guard = watchdog.begin_turn();
+        let _guard = watchdog.begin_cycle();
         let mut batch = Batch::new(self.view.take().unwrap_or_else(|| self.engine.view()));
         let began = self.env.now();
         let scanned_before = rows_scanned();
-        let Turn { send_before_commit, send_after_commit, mut trace_events } = self.machine.ready(&mut batch)?;
+        let CycleOutput { send_before_commit, send_after_commit, mut trace_events } = self.machine.ready(&mut batch)?;
         self.work.rows_scanned += rows_scanned() - scanned_before;
         self.work.bytes += batch.bytes();
         // Report the trace events that do not depend on the commit before any time passes. The simulator's checks
@@ -340,7 +340,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.setup
             .metrics
             .driver_delays
-            .record_turn(self.env.now().since(began).saturating_sub(cpu_time_budget(&work)));
+            .record_cycle(self.env.now().since(began).saturating_sub(cpu_time_budget(&work)));
         (self.deliver)(&self.machine, send_before_commit);
         let mut staged = None;
         let mut space = None;
@@ -437,7 +437,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let reserve = self.setup.disk_reserve;
         if (reserve / 2..reserve).contains(&space.available) && !self.engine.must_flush() {
             let engine = self.engine.clone();
-            let _guard = self.setup.watchdog.begin_turn();
+            let _guard = self.setup.watchdog.begin_cycle();
             self.env.offload(move || engine.close_segment()).await.inspect_err(|error| report_disk_failure(&self.env, error))?;
             self.setup.flusher.start_if_needed(&self.env, &self.engine);
         }
@@ -487,9 +487,9 @@ mod tests {
             true
         }
 
-        fn ready(&mut self, _: &mut Batch) -> Result<Turn<()>, EngineError> {
+        fn ready(&mut self, _: &mut Batch) -> Result<CycleOutput<()>, EngineError> {
             let _ = self.0.recv();
-            Ok(Turn { send_before_commit: Vec::new(), send_after_commit: Vec::new(), trace_events: Vec::new() })
+            Ok(CycleOutput { send_before_commit: Vec::new(), send_after_commit: Vec::new(), trace_events: Vec::new() })
         }
 
         fn advance(&mut self) -> Vec<()> {

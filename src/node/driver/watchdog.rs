@@ -23,23 +23,23 @@ const CHECKS_PER_TIMEOUT: u32 = 8;
 /// Tracks the running disk operations of one task, to detect one that hangs. Cheap to clone; all clones share one
 /// state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Watchdog(Arc<TurnCounters>);
+pub(crate) struct Watchdog(Arc<CycleCounters>);
 
 #[derive(Debug, Default)]
-struct TurnCounters {
+struct CycleCounters {
     started: AtomicU64,
     finished: AtomicU64,
 }
 
 /// A guard that marks a disk operation as running for the [`Watchdog`] until it is dropped.
-pub(crate) struct TurnGuard<'a>(&'a TurnCounters);
+pub(crate) struct CycleGuard<'a>(&'a CycleCounters);
 
 impl Watchdog {
     /// Marks the start of an operation that may hang on the disk, such as a ready cycle or a read. The operation lasts
     /// until the returned guard is dropped.
-    pub fn begin_turn(&self) -> TurnGuard<'_> {
+    pub fn begin_cycle(&self) -> CycleGuard<'_> {
         self.0.started.fetch_add(1, Ordering::Relaxed);
-        TurnGuard(&self.0)
+        CycleGuard(&self.0)
     }
 
     /// Returns the number of finished disk operations if any is running, and `None` otherwise. Concurrent scans count
@@ -55,12 +55,12 @@ impl Watchdog {
     pub async fn run(self, env: Platform, limit: Duration) -> Result<(), NodeError> {
         let mut last_progress = None;
         let mut stalled_checks = 0;
-        let turns = Arc::downgrade(&self.0);
+        let cycles = Arc::downgrade(&self.0);
         drop(self);
         loop {
             env.sleep(limit / CHECKS_PER_TIMEOUT).await;
-            let Some(turns) = turns.upgrade() else { return Ok(()) };
-            let current = Watchdog(turns).progress_if_busy();
+            let Some(cycles) = cycles.upgrade() else { return Ok(()) };
+            let current = Watchdog(cycles).progress_if_busy();
             stalled_checks = if current.is_some() && current == last_progress { stalled_checks + 1 } else { 0 };
             last_progress = current;
             if stalled_checks >= CHECKS_PER_TIMEOUT {
@@ -70,7 +70,7 @@ impl Watchdog {
     }
 }
 
-impl Drop for TurnGuard<'_> {
+impl Drop for CycleGuard<'_> {
     fn drop(&mut self) {
         self.0.finished.fetch_add(1, Ordering::Relaxed);
     }
@@ -83,13 +83,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn reports_a_hung_turn_but_not_many_short_ones() {
+    async fn reports_a_hung_cycle_but_not_many_short_ones() {
         let env = RealEnv::new().into_platform();
         let watchdog = Watchdog::default();
         let limit = Duration::from_millis(80);
         let busy = async {
             loop {
-                let _turn = watchdog.begin_turn();
+                let _guard = watchdog.begin_cycle();
                 env.sleep(Duration::from_millis(5)).await;
             }
         };
@@ -97,7 +97,7 @@ mod tests {
             tokio::select! { biased; reported = watchdog.clone().run(env.clone(), limit) => reported, () = busy => unreachable!() }
         });
         assert!(many.await.is_none());
-        let _hangs = watchdog.begin_turn();
+        let _hangs = watchdog.begin_cycle();
         let reported = within(&env, limit * 50, watchdog.clone().run(env.clone(), limit)).await;
         assert!(reported.unwrap().unwrap_err().to_string().contains("limits.disk-stall-max"));
     }

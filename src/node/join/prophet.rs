@@ -23,7 +23,7 @@ use crate::{
         fencing_errors,
     },
     driver::{
-        drive::{DrivenMachine, DriverSetup, Turn, drive},
+        drive::{DrivenMachine, DriverSetup, CycleOutput, drive},
         flusher::Flusher,
         inboxes::Inbox,
         mailbox::ProphetMailbox,
@@ -52,9 +52,9 @@ impl DrivenMachine for Prophet {
         Prophet::has_work(self)
     }
 
-    fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Send>, EngineError> {
+    fn ready(&mut self, batch: &mut Batch) -> Result<CycleOutput<Send>, EngineError> {
         let ready = Prophet::ready(self, batch)?;
-        Ok(Turn {
+        Ok(CycleOutput {
             send_before_commit: ready.send_before_commit,
             send_after_commit: ready.send_after_commit,
             trace_events: ready.trace_events,

@@ -65,7 +65,7 @@ pub(crate) struct DriverDelays {
     pub commits: WeightedMean,
     /// Mean time by which a ready cycle exceeded the expected time for its work. Only the excess counts, so that a busy
     /// node is not mistaken for a slow one.
-    pub turns: WeightedMean,
+    pub cycles: WeightedMean,
 }
 
 impl DriverDelays {
@@ -73,7 +73,7 @@ impl DriverDelays {
         self.commits.add(took, took.as_micros() as u64);
     }
 
-    pub fn record_turn(&self, excess: Duration) {
-        self.turns.add(excess, 1);
+    pub fn record_cycle(&self, excess: Duration) {
+        self.cycles.add(excess, 1);
     }
 }

@@ -32,7 +32,7 @@ pub(crate) async fn measure_delays(
         let pause = rng.duration(SAMPLE_INTERVAL * 3 / 4, SAMPLE_INTERVAL * 5 / 4);
         env.sleep(pause).await;
         let now = env.now();
-        cpu.add(now, now.since(began + pause).max(driver_delays.turns.take().unwrap_or_default()));
+        cpu.add(now, now.since(began + pause).max(driver_delays.cycles.take().unwrap_or_default()));
         driver_delays.commits.take().into_iter().for_each(|took| disk.add(now, took));
         let [cpu, disk] = [&cpu, &disk].map(|samples| samples.median(now).unwrap_or_default());
         let _ = condition.try_send(NodeCondition {

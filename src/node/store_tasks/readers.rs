@@ -106,7 +106,7 @@ impl ReaderPool {
 
     async fn offload<T: Send + 'static>(&self, queue: ReadQueue, read: impl FnOnce() -> T + Send + 'static) -> T {
         self.client_jobs.fetch_add(u64::from(queue != ReadQueue::Bulk), Ordering::Relaxed);
-        let _guard = self.watchdog.begin_turn();
+        let _guard = self.watchdog.begin_cycle();
         let result = self.context.env.offload_to(BlockingPool::Reads, read).await;
         if self.context.engine.take_has_new_corruption() {
             self.disk_state.begin_repair();

@@ -51,7 +51,7 @@ impl ScanRunner {
         readers: ReaderPool,
         waiting_max: usize,
     ) -> Self {
-        let pages = context.config.limits.turn_response_bytes_max() / DetachedScan::bytes_max();
+        let pages = context.config.limits.cycle_response_bytes_max() / DetachedScan::bytes_max();
         // One worker stays free for the driver and for short requests.
         let running = (pages.min(RUNNING_MAX) as usize).min(context.env.workers() - 1);
         let running_permits = semaphore("running scans", running.max(1));
@@ -82,7 +82,7 @@ impl ScanRunner {
 
     /// Reads the scan's page on the current thread. Returns [`ScanResult::Cold`] if its rows are not cached.
     async fn read_cached(&self, scan: &DetachedScan) -> ScanResult {
-        let guard = self.watchdog.begin_turn();
+        let guard = self.watchdog.begin_cycle();
         let scanned_before = rows_scanned();
         let page = scan.read(BlockingMode::NonBlocking);
         let rows_scanned = rows_scanned() - scanned_before;

@@ -23,7 +23,7 @@ use crate::{
     corruption::{contacts, disk_requests::DiskRequestHandler, disk_state::DiskState, repair, scrub},
     data::{data_dir::STORE_FILE, fencing_errors},
     driver::{
-        drive::{DrivenMachine, DriverSetup, Turn, drive},
+        drive::{DrivenMachine, DriverSetup, CycleOutput, drive},
         flusher::Flusher,
     },
     monitor::{condition, health_report::HealthReporter},
@@ -176,9 +176,9 @@ impl DrivenMachine for Store {
         Store::has_work(self)
     }
 
-    fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Send>, EngineError> {
+    fn ready(&mut self, batch: &mut Batch) -> Result<CycleOutput<Send>, EngineError> {
         let ready = Store::ready(self, batch)?;
-        Ok(Turn {
+        Ok(CycleOutput {
             send_before_commit: ready.send_before_commit,
             send_after_commit: ready.send_after_commit,
             trace_events: ready.trace_events,

@@ -11,7 +11,7 @@ impl<M: Machine> Group<M> {
         batch: &mut Batch,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<bool, EngineError> {
-        let mut is_granted = self.apply_queue.begin_turn();
+        let mut is_granted = self.apply_queue.begin_cycle();
         if entries.is_empty() {
             return Ok(false);
         }

@@ -143,7 +143,7 @@ impl ApplyQueue {
     /// entry [takes over](crate::raft::Machine::claimed_shard) in a merge is free. That confirmation is valid for one
     /// ready cycle only.
     #[inline]
-    pub fn begin_turn(&mut self) -> bool {
+    pub fn begin_cycle(&mut self) -> bool {
         self.has_backlog = false;
         std::mem::take(&mut self.is_range_claim_granted)
     }

@@ -23,7 +23,7 @@ mod quorum_loss;
 mod rounds;
 mod snapshot;
 mod stall;
-mod turn;
+mod ready_cycle;
 mod witness;
 
 pub(crate) use apply_queue::PrefetchOutcome;

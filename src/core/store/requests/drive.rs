@@ -51,7 +51,7 @@ impl Store {
     /// Returns whether this ready cycle's responses leave room in the memory budget for another one.
     #[inline]
     pub(in crate::store) fn has_response_budget(&self) -> bool {
-        self.turn.response_bytes < self.cx.config.response_bytes_max
+        self.cycle.response_bytes < self.cx.config.response_bytes_max
     }
 
     #[inline]
@@ -63,7 +63,7 @@ impl Store {
         if let Some((shard, reason)) = page.corruption {
             self.quarantine(shard, reason);
         }
-        self.turn.response_bytes += page.bytes;
+        self.cycle.response_bytes += page.bytes;
         self.cx.out.send_before_commit.push(page.reply);
     }
 

@@ -481,7 +481,7 @@ impl Store {
             let time = times.now.unwrap_or(0);
             self.jobs.exports.finish_first_page(reply, shard, rows.view, time, &self.replicas, &self.cx.config)
         });
-        self.turn.response_bytes += read.as_ref().map_or(0, response_bytes);
+        self.cycle.response_bytes += read.as_ref().map_or(0, response_bytes);
         let reply = read.unwrap_or_else(|_not_owned| {
             let addressed = self.replicas.descriptor(shard);
             DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(addressed, op.key())).into())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{SCAN_BYTES_PER_TURN, entry_bytes, expiry_queue::KEY_OVERHEAD_BYTES};
+use super::{SCAN_BYTES_PER_CYCLE, entry_bytes, expiry_queue::KEY_OVERHEAD_BYTES};
 use crate::{
     engine::{EngineError, View},
     raft::{Group, Refused},
@@ -51,7 +51,7 @@ impl Store {
 
     /// Continues the TTL scans, and proposes the removal of expired keys.
     pub(in crate::store) fn work_on_ttls(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::with_bytes(SCAN_BYTES_PER_TURN.get());
+        let mut budget = Budget::with_bytes(SCAN_BYTES_PER_CYCLE.get());
         for shard in self.jobs.ttls.scanning_shards() {
             let mut locks = Vec::new();
             let end = self.replicas.descriptor(shard).map(|shard| shard.range.end.clone()).unwrap_or_default();
@@ -59,7 +59,7 @@ impl Store {
                 || self.jobs.ttls.continue_scan(&mut self.replicas[shard], view, &mut budget, &mut locks, &self.cx);
             let scanned = self.jobs.readers.try_background_work(
                 BackgroundWork::LeaderScans,
-                (view, &end, SCAN_BYTES_PER_TURN.get()),
+                (view, &end, SCAN_BYTES_PER_CYCLE.get()),
                 scan,
             );
             for (key, owner) in locks {

@@ -47,7 +47,7 @@ use crate::{
 };
 
 /// The maximum bytes of rows that the TTL scan examines in one ready cycle.
-const SCAN_BYTES_PER_TURN: Threshold<u64> = threshold!("expiry-slice-bytes", 256 << 10);
+const SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("expiry-slice-bytes", 256 << 10);
 /// The maximum bytes of keys in one `Expire` entry, plus one key.
 const ENTRY_BYTES: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
 /// The minimum capacity of each shard's expiry queue, in keys, regardless of the number of shards.

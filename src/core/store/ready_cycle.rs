@@ -23,17 +23,17 @@ use crate::{
 };
 
 /// The maximum bytes of old log entries that one ready cycle reads for lagging followers, across all shards.
-const TURN_LOG_BYTES_MAX: Threshold<u64> = threshold!("turn-log-bytes", 2 << 20);
+const CYCLE_LOG_BYTES_MAX: Threshold<u64> = threshold!("turn-log-bytes", 2 << 20);
 /// The maximum bytes of existing rows that one ready cycle reads to apply entries, across all shards. This also bounds
 /// the batch, which may receive a copy of each row.
-const TURN_ROW_BYTES_MAX: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
+const CYCLE_ROW_BYTES_MAX: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
 /// The bytes of existing rows that a ready cycle reads are also limited to `raft.batch-bytes-max` times this factor, so
 /// that a small setting keeps ready cycles short.
-const TURN_ROW_BYTES_FACTOR: u64 = 64;
+const CYCLE_ROW_BYTES_FACTOR: u64 = 64;
 
 /// State that is carried between the phases of a ready cycle, and from one ready cycle to the next.
 #[derive(Default)]
-pub(super) struct TurnState {
+pub(super) struct CycleState {
     /// Shards whose raft group wrote to the current batch. Empty between `advance` and the next `ready`.
     in_batch: Vec<ShardId>,
     /// Shards whose raft group wrote to the last committed batch.
@@ -206,7 +206,7 @@ impl Store {
     /// Returns whether any leader that took part in the last ready cycle has entries that a quorum has not acknowledged
     /// yet.
     pub fn awaits_followers(&self) -> bool {
-        self.turn
+        self.cycle
             .in_last_batch
             .iter()
             .filter_map(|shard| self.replicas.group(*shard))
@@ -216,7 +216,7 @@ impl Store {
     /// Runs one ready cycle: fills `batch` and returns the messages to send. The caller must commit the batch and call
     /// [`Self::advance`] before the next input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<StoreReady, EngineError> {
-        assert!(self.turn.in_batch.is_empty(), "ready before advance");
+        assert!(self.cycle.in_batch.is_empty(), "ready before advance");
         self.take_reader_error()?;
         let blocking_mode =
             if self.jobs.readers.is_enabled() { BlockingMode::Unspecified } else { BlockingMode::Blocking };
@@ -226,7 +226,7 @@ impl Store {
     }
 
     fn run_phases(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        self.turn.response_bytes = 0;
+        self.cycle.response_bytes = 0;
 
         // 1. Open and create replicas. A replica is opened from the view, so open those that the last batch created
         //    before this batch creates more.
@@ -262,10 +262,10 @@ impl Store {
         self.free_keys_for_merges(batch)?;
 
         // 4. Run the raft groups, which append and apply entries and respond to requests.
-        let read_bytes_max = TURN_LOG_BYTES_MAX.get() / self.cx.dirty_shards.len().max(1) as u64;
-        self.turn.row_bytes_left =
-            TURN_ROW_BYTES_MAX.get().min(TURN_ROW_BYTES_FACTOR * self.cx.config.group.batch_bytes_max.max(1));
-        if let Some(last) = self.turn.budget_exhausted_by.take() {
+        let read_bytes_max = CYCLE_LOG_BYTES_MAX.get() / self.cx.dirty_shards.len().max(1) as u64;
+        self.cycle.row_bytes_left =
+            CYCLE_ROW_BYTES_MAX.get().min(CYCLE_ROW_BYTES_FACTOR * self.cx.config.group.batch_bytes_max.max(1));
+        if let Some(last) = self.cycle.budget_exhausted_by.take() {
             for shard in self.cx.dirty_shards.split_off(&ShardId(last.0 + 1)) {
                 self.run_shard(shard, read_bytes_max, batch)?;
             }
@@ -326,7 +326,7 @@ impl Store {
             return Ok(());
         }
         group.limit_log_reads(read_bytes_max);
-        group.limit_row_reads(self.turn.row_bytes_left);
+        group.limit_row_reads(self.cycle.row_bytes_left);
         group.set_has_observer(self.cx.traces_requests);
         if self.jobs.readers.is_enabled() {
             group.enable_cold_deferral();
@@ -338,14 +338,14 @@ impl Store {
         match ready {
             Ok(None) => {}
             Ok(Some(ready)) => {
-                if group.row_bytes_left() == 0 && self.turn.row_bytes_left > 0 {
-                    self.turn.budget_exhausted_by = Some(shard);
+                if group.row_bytes_left() == 0 && self.cycle.row_bytes_left > 0 {
+                    self.cycle.budget_exhausted_by = Some(shard);
                 }
-                self.turn.row_bytes_left = group.row_bytes_left();
+                self.cycle.row_bytes_left = group.row_bytes_left();
                 if group.take_route_changed() {
                     self.reports.status.mark_dirty(shard);
                 }
-                self.turn.in_batch.push(shard);
+                self.cycle.in_batch.push(shard);
                 let awaits_merge_keys = group.pending_range_claim().is_some();
                 let miss = group.take_cache_miss();
                 let log_miss = group.take_log_miss();
@@ -480,7 +480,7 @@ impl Store {
     /// waiting for that commit.
     pub fn advance(&mut self) -> Vec<Send> {
         let mut sends = Vec::new();
-        let written_shards = std::mem::take(&mut self.turn.in_batch);
+        let written_shards = std::mem::take(&mut self.cycle.in_batch);
         for &shard in &written_shards {
             let Some((released, has_work)) = self.with_group(shard, |group| (group.advance(), group.has_work())) else {
                 continue;
@@ -492,7 +492,7 @@ impl Store {
         }
         self.assert_invariants(&written_shards);
         self.continue_tombstone_sweeps();
-        self.turn.in_last_batch = written_shards;
+        self.cycle.in_last_batch = written_shards;
         sends
     }
 
@@ -502,16 +502,16 @@ impl Store {
     /// The batch is visible in views, but is not durable until [`Self::synced`]. The caller must hold back the messages
     /// that depend on the commit until then.
     pub fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
-        for &shard in &self.turn.in_batch {
+        for &shard in &self.cycle.in_batch {
             let own_entries = self.replicas.group_mut(shard).and_then(Group::on_written_unsynced);
-            self.turn.unsynced.extend(own_entries.map(|last| (batch, shard, last)));
+            self.cycle.unsynced.extend(own_entries.map(|last| (batch, shard, last)));
         }
         self.advance()
     }
 
     /// Notifies the store that all batches up to and including number `batch` are durable.
     pub fn synced(&mut self, batch: u64) {
-        while let Some((_, shard, last)) = self.turn.unsynced.pop_front_if(|(number, ..)| *number <= batch) {
+        while let Some((_, shard, last)) = self.cycle.unsynced.pop_front_if(|(number, ..)| *number <= batch) {
             if self.with_group(shard, |group| group.on_synced(last)) == Some(true) {
                 self.cx.dirty_shards.insert(shard);
             }
