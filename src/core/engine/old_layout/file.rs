@@ -121,7 +121,7 @@ fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer
     let mut last = flushed;
     for record in record::valid_records(&bytes[HEADER_BYTES..], flushed.checksum)
         .iter()
-        .filter(|record| record.number > held.number.0)
+        .filter(|record| record.number > flushed.number.0)
     {
         let batch = record.decode(&changes).ok_or_else(|| error("this build cannot decode a write-ahead log record"))?;
         layers::add(&mut changes, batch);
