@@ -6,7 +6,6 @@
 mod cache_guess;
 mod disk;
 mod filter;
-pub mod link_faults;
 mod neighbours;
 #[doc(hidden)]
 pub mod os;
@@ -33,7 +32,6 @@ pub use disk::{RealDisk, RealFile};
 #[doc(hidden)]
 pub use filter::CallerFilter;
 use futures_util::FutureExt;
-use link_faults::LinkFaults;
 use matrixkv_base::types::{Instant, Rng};
 pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 use rustix::time::{ClockId, clock_gettime};
@@ -94,8 +92,6 @@ struct RealExecutor {
 
 struct RealNetwork {
     dns_cache: DnsCache<Vec<SocketAddr>>,
-    /// The faults that a chaos test injects into outbound connections, if the process has a fault hook.
-    links: Option<LinkFaults>,
     tls: Option<Tls>,
     filter: Option<Arc<dyn CallerFilter>>,
     /// The network that replaces TCP when a user's test runs under the simulator.
@@ -112,23 +108,22 @@ impl RealEnv {
         Self::connected(None, None)
     }
 
-    /// Creates an environment on the current tokio runtime. Connections use `tls` if it is set, and are subject to the
-    /// faults injected through `links`.
+    /// Creates an environment on the current tokio runtime. Connections use `tls` if it is set. The first parameter is
+    /// unused, and can only be `None`.
     ///
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
-    pub fn connected(links: Option<LinkFaults>, tls: Option<Tls>) -> Self {
-        Self::for_node(links, tls, None)
+    pub fn connected(_unused: Option<!>, tls: Option<Tls>) -> Self {
+        Self::for_node(tls, None)
     }
 
     /// Creates the environment of a server node. This is [`Self::connected`] with an optional `filter`, which decides
     /// from which addresses the ports accept connections.
     #[doc(hidden)]
-    pub fn for_node(links: Option<LinkFaults>, tls: Option<Tls>, filter: Option<Arc<dyn CallerFilter>>) -> Self {
+    pub fn for_node(tls: Option<Tls>, filter: Option<Arc<dyn CallerFilter>>) -> Self {
         let first_panic = Arc::new(FirstPanic { task: OnceLock::new(), signal: SignalSender::new() });
-        let network =
-            RealNetwork { dns_cache: DnsCache::default(), links, tls, filter, simulated: simulated::current() };
+        let network = RealNetwork { dns_cache: DnsCache::default(), tls, filter, simulated: simulated::current() };
         let platform = Platform::new(PlatformParts {
             clock: Arc::new(RealClock { start: uptime() }),
             executor: Arc::new(RealExecutor { runtime: Handle::current(), first_panic: first_panic.clone() }),
@@ -265,7 +260,7 @@ impl Network for RealNetwork {
         }
         Box::pin(async move {
             let sockets = resolve::resolve(platform, &self.dns_cache, address);
-            Ok(Box::new(tcp::connect(address, sockets, self.links.as_ref(), self.tls.as_ref()).await?) as _)
+            Ok(Box::new(tcp::connect(address, sockets, self.tls.as_ref()).await?) as _)
         })
     }
 

@@ -1,5 +1,4 @@
-//! The byte streams of the production environment: TCP, with optional [fault injection](super::link_faults) and
-//! optional [TLS](super::tls).
+//! The byte streams of the production environment: TCP, with optional [TLS](super::tls).
 
 use std::{
     fmt,
@@ -20,10 +19,7 @@ use tokio::{
 };
 use tokio_rustls::{Accept, TlsStream};
 
-use super::{
-    link_faults::{Direction, LinkHandle},
-    tls::{cause, optional::OptionalCertVerifier, subject},
-};
+use super::tls::{cause, optional::OptionalCertVerifier, subject};
 use crate::ByteStream;
 
 /// The timeout for the TLS handshake of an inbound connection.
@@ -47,9 +43,9 @@ pub struct RealStream {
 
 #[derive(Debug)]
 enum StreamState {
-    Plain(Tcp),
+    Plain(TcpStream),
     Handshaking(TlsHandshake),
-    Encrypted(Box<TlsStream<Tcp>>),
+    Encrypted(Box<TlsStream<TcpStream>>),
     /// The TLS handshake failed, and its error has already been returned.
     Failed,
 }
@@ -57,7 +53,7 @@ enum StreamState {
 /// A server-side TLS handshake in progress. It is driven by reads and writes on the stream rather than by `accept`, so
 /// that a slow client does not delay the next one.
 struct TlsHandshake {
-    outcome: Pin<Box<dyn Future<Output = io::Result<TlsStream<Tcp>>> + Send>>,
+    outcome: Pin<Box<dyn Future<Output = io::Result<TlsStream<TcpStream>>> + Send>>,
     /// The wakers of the reading and writing tasks. Both are kept because the socket wakes only the task that polled
     /// last.
     waiting: Vec<Waker>,
@@ -71,8 +67,8 @@ impl fmt::Debug for TlsHandshake {
 
 /// Completes the server handshake. On failure, waits for the client to close the connection after the alert, because a
 /// browser does not show the reason if the server closes first.
-async fn finish_handshake(accept: Accept<Tcp>) -> io::Result<TlsStream<Tcp>> {
-    let from = accept.get_ref().map(Tcp::peer).unwrap_or_default();
+async fn finish_handshake(accept: Accept<TcpStream>) -> io::Result<TlsStream<TcpStream>> {
+    let from = accept.get_ref().map(peer_ip).unwrap_or_default();
     match accept.into_fallible().await {
         Ok(stream) => Ok(stream.into()),
         Err((error, mut tcp)) => {
@@ -88,7 +84,7 @@ async fn finish_handshake(accept: Accept<Tcp>) -> io::Result<TlsStream<Tcp>> {
 
 /// Detects a TLS peer from the first bytes read on a plaintext stream. A TLS server sends an alert record, which is an
 /// error. A TLS client sends a handshake record, which is only logged, since the port's protocol will reject it.
-fn detect_tls_peer(tcp: &Tcp, first: &[u8]) -> io::Result<()> {
+fn detect_tls_peer(tcp: &TcpStream, first: &[u8]) -> io::Result<()> {
     const ALERT: u8 = 21;
     const HANDSHAKE: u8 = 22;
     match first {
@@ -99,7 +95,7 @@ fn detect_tls_peer(tcp: &Tcp, first: &[u8]) -> io::Result<()> {
         )),
         [HANDSHAKE, 3, 1..=4, ..] => {
             log::warn!(
-                from = tcp.peer(),
+                from = peer_ip(tcp),
                 "a caller speaks TLS, and this node has no certificates in [security] and no --secret"
             );
             Ok(())
@@ -117,11 +113,11 @@ impl RealStream {
         Self { transport, is_before_first_read: true, reader_awaiting_first_write: None, verifier: None }
     }
 
-    pub(super) fn plain(tcp: Tcp) -> Self {
+    pub(super) fn plain(tcp: TcpStream) -> Self {
         Self::new(StreamState::Plain(tcp))
     }
 
-    pub(super) fn accepted((accept, verifier): (Accept<Tcp>, Option<Arc<OptionalCertVerifier>>)) -> Self {
+    pub(super) fn accepted((accept, verifier): (Accept<TcpStream>, Option<Arc<OptionalCertVerifier>>)) -> Self {
         let outcome = async move { timeout(HANDSHAKE_TIMEOUT, finish_handshake(accept)).await? };
         Self {
             verifier,
@@ -129,7 +125,7 @@ impl RealStream {
         }
     }
 
-    pub(super) fn dialled(stream: TlsStream<Tcp>) -> Self {
+    pub(super) fn dialled(stream: TlsStream<TcpStream>) -> Self {
         Self { reader_awaiting_first_write: Some(None), ..Self::new(StreamState::Encrypted(Box::new(stream))) }
     }
 
@@ -241,63 +237,7 @@ impl AsyncWrite for RealStream {
     }
 }
 
-/// A TCP stream that fault injection can block or reset, see [`super::link_faults::Command`].
-#[derive(Debug)]
-pub(super) struct Tcp {
-    tcp: TcpStream,
-    link: Option<LinkHandle>,
-}
-
-impl Tcp {
-    pub fn new(tcp: TcpStream, link: Option<LinkHandle>) -> Self {
-        Self { tcp, link }
-    }
-
-    /// Returns the peer's IP address, for logging.
-    fn peer(&self) -> String {
-        self.tcp.peer_addr().map(|address| address.ip().to_canonical().to_string()).unwrap_or_default()
-    }
-
-    fn poll_unblocked(&self, context: &Context<'_>, way: Direction) -> Poll<io::Result<()>> {
-        self.link.as_ref().map_or(Poll::Ready(Ok(())), |link| link.poll_unblocked(context, way))
-    }
-}
-
-impl AsyncRead for Tcp {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        ready!(self.poll_unblocked(context, Direction::In))?;
-        Pin::new(&mut self.tcp).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Tcp {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.poll_unblocked(context, Direction::Out))?;
-        Pin::new(&mut self.tcp).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_unblocked(context, Direction::Out))?;
-        Pin::new(&mut self.tcp).poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.tcp.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tcp).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tcp).poll_shutdown(context)
-    }
+/// Returns the IP address of the other side of `tcp`, for logging.
+fn peer_ip(tcp: &TcpStream) -> String {
+    tcp.peer_addr().map(|address| address.ip().to_canonical().to_string()).unwrap_or_default()
 }

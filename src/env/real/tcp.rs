@@ -15,8 +15,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 
 use super::{
     filter::{self, CallerFilter},
-    link_faults::{ACK_TIMEOUT, LinkFaults},
-    stream::{RealStream, Tcp},
+    stream::RealStream,
     tls::{CallerKind, Tls},
 };
 use crate::{ByteStream, IoFuture, Listener, PortKind};
@@ -25,6 +24,9 @@ use crate::{ByteStream, IoFuture, Listener, PortKind};
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(3);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_PROBES: u32 = 3;
+
+/// How long data sent to a node may stay unacknowledged, or unread, before the kernel closes the connection.
+const ACK_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How long data sent to a client may stay unacknowledged. It is generous because the kernel also counts a full receive
 /// window, and a client may pause while reading a long response.
@@ -89,11 +91,10 @@ impl Listener for RealListener {
             };
             set_socket_options(&stream, callers);
             // Omit the source port. It differs for each connection, and the log deduplicates only identical lines.
-            let tcp = Tcp::new(stream, None);
             let from = from.ip().to_canonical().to_string();
             let stream = match &self.tls {
-                Some(tls) => RealStream::accepted(tls.accept(callers, tcp)),
-                None => RealStream::plain(tcp),
+                Some(tls) => RealStream::accepted(tls.accept(callers, stream)),
+                None => RealStream::plain(stream),
             };
             Ok((Box::new(stream) as _, from))
         })
@@ -137,25 +138,18 @@ fn lacks_ipv6(error: &io::Error) -> bool {
     )
 }
 
-/// Connects to `address`, which resolves to `sockets`. Applies the injected faults of `links` and performs a TLS
-/// handshake, if those are set.
+/// Connects to `address`, which resolves to `sockets`. Performs a TLS handshake if `tls` is set.
 pub(super) async fn connect(
     address: &str,
     sockets: impl Future<Output = io::Result<Vec<SocketAddr>>>,
-    links: Option<&LinkFaults>,
     tls: Option<&Tls>,
 ) -> io::Result<RealStream> {
     let opened = async {
-        let link = match links {
-            Some(links) => Some(links.open(address).await?),
-            None => None,
-        };
         let stream = TcpStream::connect(&sockets.await?[..]).await?;
         set_socket_options(&stream, CallerKind::Nodes);
-        let tcp = Tcp::new(stream, link);
         Ok(match tls {
-            Some(tls) => RealStream::dialled(tls.connect(address, tcp).await?),
-            None => RealStream::plain(tcp),
+            Some(tls) => RealStream::dialled(tls.connect(address, stream).await?),
+            None => RealStream::plain(stream),
         })
     };
     opened.await.map_err(|error| with_context(&format!("cannot connect to {address}"), error))

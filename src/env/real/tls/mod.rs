@@ -30,6 +30,7 @@ use rustls::{
     server::{NoClientAuth, NoServerSessionStorage, ResolvesServerCert, danger::ClientCertVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
 };
+use tokio::net::TcpStream;
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector, TlsStream};
 
 pub use self::{
@@ -41,7 +42,6 @@ use self::{
     pem_file::{certificates, private_key, with_path},
     self_signed::SelfSignedVerifier,
 };
-use super::stream::Tcp;
 
 /// How often the certificate files are checked for changes.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -245,7 +245,7 @@ impl Tls {
     }
 
     /// Performs the client handshake on `tcp`. The server's certificate must be valid for the host of `address`.
-    pub(super) async fn connect(&self, address: &str, tcp: Tcp) -> io::Result<TlsStream<Tcp>> {
+    pub(super) async fn connect(&self, address: &str, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         // A client has no background task that reloads its files, so check here. This is cheap, since clients reuse
         // their connections.
         if self.hosts.is_none() {
@@ -265,7 +265,7 @@ impl Tls {
 
     /// Starts the server handshake on `tcp`. If the port accepts any client certificate, also returns the verifier,
     /// which can later tell whether the certificate was valid.
-    pub(super) fn accept(&self, callers: CallerKind, tcp: Tcp) -> (Accept<Tcp>, Option<Arc<OptionalCertVerifier>>) {
+    pub(super) fn accept(&self, callers: CallerKind, tcp: TcpStream) -> (Accept<TcpStream>, Option<Arc<OptionalCertVerifier>>) {
         let current = self.state();
         let serve = current.server_configs.as_ref().expect("a TLS listener has a certificate");
         let config = match callers {
