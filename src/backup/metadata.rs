@@ -47,7 +47,7 @@ pub(super) struct Administrator {
 impl Administrator {
     /// The answer to `GET path`.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
-        self.tool.get(path).await
+        self.tool.get(path).await.map_err(|error| error.to_string())
     }
 
     /// The inner error is the reason for which the cluster refuses the command. `shows_effect` judges an answer to
@@ -62,7 +62,7 @@ impl Administrator {
         // A read finds a node that answers. A command that met a paused one could not be repeated.
         self.tool.read(Request::get("/health")).await?;
         let why = match self.tool.command(path, &body).await {
-            Ok(answer) => return Ok(parse::<Outcome>(&answer).map(drop)),
+            Ok(answer) => return Ok(parse::<Outcome>(&answer).map(drop).map_err(|error| error.to_string())),
             Err(Failure::Unknown(why)) => why,
             Err(failure) => return Err(failure),
         };
@@ -87,7 +87,7 @@ impl Administrator {
         let Err(why) = parse::<Outcome>(&answer) else { return Ok(()) };
         let version = self.tool.cluster_version().await.map_err(|failure| failed(failure.to_string()))?;
         if version >= ClusterVersion::SAFE_DEFAULTS {
-            return Err(failed(why));
+            return Err(failed(why.to_string()));
         }
         self.notes.push(
             "versions and fencing tokens of the backup's cluster may repeat, since some nodes run an older build or \

@@ -11,7 +11,7 @@ use matrixkv_client::{
     },
     http::{Answer, ErrorFields, RequestError, reason},
     row_format::{escape, unescape},
-    tool::parse,
+    tool::{ResponseError, parse},
 };
 use matrixkv_env::Platform;
 use matrixkv_etcd::rows::{Head, RESERVATION_VALUE, RESERVED, RowKeys};
@@ -75,7 +75,7 @@ impl From<RequestError> for Trouble {
 pub(super) fn accepted<T: DeserializeOwned>(answer: &Answer) -> Result<T, Trouble> {
     let is_lost =
         || ErrorFields::parse(answer).and_then(|refused| refused.code).as_deref() == Some(ErrorCode::ValueLost.into());
-    parse(answer).map_err(|why| match answer.status {
+    parse(answer).map_err(|ResponseError(why)| match answer.status {
         401 | 403 => Trouble::Denied(why),
         _ if is_lost() => Trouble::Lost(why),
         _ => Trouble::Nodes(why),

@@ -68,11 +68,11 @@ struct Target {
 
 impl Target {
     async fn of(tool: &ToolClient, backup: &Backup) -> Result<Target, String> {
-        let Prophet { cluster_id, .. } = tool.get("/prophet").await?;
+        let Prophet { cluster_id, .. } = tool.get("/prophet").await.map_err(|error| error.to_string())?;
         let is_new = backup.cluster != Some(cluster_id);
         let has_users =
             backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());
-        let present = if is_new && has_users { tool.get::<Users>("/users").await?.users } else { Vec::new() };
+        let present = if is_new && has_users { tool.get::<Users>("/users").await.map_err(|error| error.to_string())?.users } else { Vec::new() };
         let must_protect = is_new && has_users && present.iter().all(|user| user.name == RESTORER);
         Ok(Target { is_new, present, must_protect })
     }
@@ -174,7 +174,7 @@ pub async fn restore(
 async fn has_keys(tool: &ToolClient) -> Result<bool, Failure> {
     let answer =
         tool.read(Request { headers: &[ETCD_ROWS_HEADER], ..Request::get("/scan?limit=1&consistent=false") }).await?;
-    let is_empty = parse::<Scanned>(&answer).map_err(Failure::Invalid)?.rows.is_empty();
+    let is_empty = parse::<Scanned>(&answer).map_err(|error| Failure::Invalid(error.to_string()))?.rows.is_empty();
     let first = parse_page(&answer.body).and_then(|page| page.rows.into_iter().next());
     if first.is_some_and(|(key, value)| key == RESERVED && value == RESERVATION_VALUE) {
         return Ok(!Keyspaces::of(tool).list().await?.iter().all(Keyspace::is_free));

@@ -38,7 +38,7 @@ impl TargetClock {
         if matches!(answer.status, 403 | 404) {
             return Ok(TargetClock::Unsupported);
         }
-        let ClusterTime { unix_ms, .. } = parse(&answer).map_err(failed)?;
+        let ClusterTime { unix_ms, .. } = parse(&answer).map_err(|error| failed(error.to_string()))?;
         Ok(TargetClock::Known { unix_millis: unix_ms, since: tool.env().now() })
     }
 

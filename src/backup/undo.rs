@@ -172,10 +172,10 @@ async fn demand_protection(tool: &ToolClient, backup: &Backup) -> Result<(), Str
     }
     let users = tool.read(Request::get("/users")).await.map_err(|failure| failure.to_string())?;
     // Only a cluster with users refuses one of them, who may still write these keys.
-    if users.status == 403 || !parse::<Users>(&users)?.users.is_empty() {
+    if users.status == 403 || !parse::<Users>(&users).map_err(|error| error.to_string())?.users.is_empty() {
         return Ok(());
     }
-    if backup.cluster != Some(tool.get::<Prophet>("/prophet").await?.cluster_id) {
+    if backup.cluster != Some(tool.get::<Prophet>("/prophet").await.map_err(|error| error.to_string())?.cluster_id) {
         let why = "the backup is of a cluster with users, and its keys would be open to every client of this one: add \
                    an administrator first (`ctl user add NAME --role admin`)";
         return Err(why.into());

@@ -13,6 +13,7 @@ use super::{
     http::{Answer, reason},
     nodes::NodePool,
     request::Request,
+    tool::ResponseError,
 };
 
 /// The pool of all sessions of one client.
@@ -61,14 +62,14 @@ impl SessionPool {
         let mut last_error = "no node address was given".to_owned();
         for node in nodes.by_rank() {
             let response = node.send(&nodes.env, nodes.timeout, Request::get("/version")).await;
-            match response.map_err(|error| error.to_string()).and_then(|(response, _)| parse_cluster_version(&response))
+            match response.map_err(ResponseError::new).and_then(|(response, _)| parse_cluster_version(&response))
             {
                 Ok(version) => {
                     version.ensure_supported().map_err(|old| Failure::Invalid(old.to_string()))?;
                     self.state().version = Some(version);
                     return Ok(version);
                 }
-                Err(message) => last_error = message,
+                Err(error) => last_error = error.to_string(),
             }
         }
         Err(Failure::NotNow(last_error))
@@ -95,11 +96,11 @@ impl SessionPool {
 
 /// Parses the cluster version from a `GET /version` response. An error is transient: another node, or a retry, may
 /// succeed.
-pub fn parse_cluster_version(response: &Answer) -> Result<ClusterVersion, String> {
+pub fn parse_cluster_version(response: &Answer) -> Result<ClusterVersion, ResponseError> {
     let build: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
     match (response.status, build["cluster-version"].as_u64()) {
-        (408 | 429 | 500.., _) => Err(reason(response.status, &response.body)),
-        (_, Some(0)) => Err("the node is not registered with Prophet yet".into()),
+        (408 | 429 | 500.., _) => Err(ResponseError(reason(response.status, &response.body))),
+        (_, Some(0)) => Err(ResponseError::new("the node is not registered with Prophet yet")),
         (_, Some(version)) => Ok(ClusterVersion(version.try_into().unwrap_or(u16::MAX))),
         // The earliest releases report their wire version, but no cluster version.
         (200, None) if build["wire"].is_u64() => Ok(ClusterVersion::FIRST),

@@ -7,7 +7,7 @@
 //! - a command, which has no session, is never resent after an attempt that may have taken effect (test
 //!   `a_single_command_is_sent_once_and_reports_its_unknown_outcome`).
 
-use std::{sync::Mutex, time::Duration};
+use std::{fmt::Display, sync::Mutex, time::Duration};
 
 use matrixkv_base::{
     buggify::buggify,
@@ -30,6 +30,18 @@ pub use super::{request::Request, retries::RetryCounts};
 /// Fixed delay between a benchmark's attempts. An exponential backoff would inflate the failover times that it
 /// measures.
 const BENCH_RETRY_DELAY: Duration = Duration::from_millis(2);
+
+/// A node's response is missing, reports an error, or cannot be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ResponseError(pub String);
+
+impl ResponseError {
+    /// Creates an error that displays `message`.
+    pub fn new(message: impl Display) -> ResponseError {
+        ResponseError(message.to_string())
+    }
+}
 
 /// A cluster client for command-line tools, with failover and retries on any route. Any number of tasks may use it
 /// concurrently.
@@ -87,8 +99,8 @@ impl ToolClient {
     }
 
     /// Sends a `GET` with retries, and parses the JSON response. Any status other than 200 is an error.
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
-        parse(&self.read(Request::get(path)).await.map_err(|failure| failure.to_string())?)
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ResponseError> {
+        parse(&self.read(Request::get(path)).await.map_err(ResponseError::new)?)
     }
 
     /// Sends a single-key write in a session, and retries it until it succeeds or fails permanently. The response
@@ -145,9 +157,9 @@ fn final_response(response: Result<Answer, RequestError>) -> Result<Answer, Fail
 }
 
 /// Parses the JSON body of a 200 response. For any other status, returns the node's error message.
-pub fn parse<T: DeserializeOwned>(Answer { status, body, .. }: &Answer) -> Result<T, String> {
+pub fn parse<T: DeserializeOwned>(Answer { status, body, .. }: &Answer) -> Result<T, ResponseError> {
     if *status != 200 {
-        return Err(reason(*status, body));
+        return Err(ResponseError(reason(*status, body)));
     }
-    serde_json::from_slice(body).map_err(|error| format!("invalid response: {error}"))
+    serde_json::from_slice(body).map_err(|error| ResponseError(format!("invalid response: {error}")))
 }

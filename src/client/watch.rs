@@ -33,6 +33,7 @@ use super::{
     nodes::NodePool,
     request::Request,
     retries::{BACKOFF_MAX, BACKOFF_MIN},
+    tool::ResponseError,
 };
 use crate::api::watch::{self as api, Code, Message, Parser, Position};
 
@@ -314,7 +315,7 @@ impl NodeEventStream {
             parser: Parser::default(),
             opened_at: env.now(),
         };
-        let first = source.next_message(env, timeout).await.map_err(RequestError::Lost)?;
+        let first = source.next_message(env, timeout).await.map_err(|error| RequestError::Lost(error.to_string()))?;
         let position = first.id.as_deref().and_then(|token| Position::from_token(token).ok());
         Ok(match (Event::from_api(first.event), position) {
             (Ok(Event::Position), Some(position)) => Ok((source, position)),
@@ -325,13 +326,14 @@ impl NodeEventStream {
     }
 
     /// Returns the next message. Fails if the stream breaks, or if no data arrives for `timeout`.
-    async fn next_message(&mut self, env: &Platform, timeout: Duration) -> Result<Message, String> {
+    async fn next_message(&mut self, env: &Platform, timeout: Duration) -> Result<Message, ResponseError> {
         loop {
             if let Some(message) = self.parser.next_message()? {
                 return Ok(message);
             }
-            let frame = within(env, timeout, self.body.frame()).await.ok_or("timed out waiting for the node")?;
-            let frame = frame.ok_or("the stream has ended")?.map_err(|error| error.to_string())?;
+            let frame = within(env, timeout, self.body.frame()).await;
+            let frame = frame.ok_or_else(|| ResponseError::new("timed out waiting for the node"))?;
+            let frame = frame.ok_or_else(|| ResponseError::new("the stream has ended"))?.map_err(ResponseError::new)?;
             self.parser.push(&frame.into_data().unwrap_or_default());
         }
     }

@@ -31,7 +31,7 @@ pub struct DnsCache<T>(Arc<Mutex<BTreeMap<String, HostEntry<T>>>>);
 #[derive(Debug)]
 struct HostEntry<T> {
     /// The result of the last completed lookup, and when it completed.
-    result: Option<(Instant, Result<T, String>)>,
+    result: Option<(Instant, Result<T, Arc<io::Error>>)>,
     /// Raised when the most recently started lookup completes.
     lookup_done: Signal,
 }
@@ -57,7 +57,7 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
         } else {
             done_signal.raised().await;
         }
-        let resolved = self.cached_result(host).unwrap_or_else(|| Err("the lookup was abandoned".into()));
+        let resolved = self.cached_result(host).unwrap_or_else(|| Err(io::Error::other("the lookup was abandoned").into()));
         // Docker and Kubernetes remove the DNS name of a stopped container, so a stopped node is more likely than a
         // wrong name.
         let describe = |reason| format!("the name does not resolve: {reason} (its container may be stopped)");
@@ -97,14 +97,14 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
         let clock = env.clone();
         let host = host.to_owned();
         env.spawn("look up a name", async move {
-            let resolved = look_up.await.map_err(|error| error.to_string());
+            let resolved = look_up.await.map_err(Arc::new);
             cache.lock().entry(host).and_modify(|entry| entry.result = Some((clock.now(), resolved)));
             done_sender.raise();
         });
         done_signal
     }
 
-    fn cached_result(&self, host: &str) -> Option<Result<T, String>> {
+    fn cached_result(&self, host: &str) -> Option<Result<T, Arc<io::Error>>> {
         self.lock().get(host)?.result.as_ref().map(|(_, resolved)| resolved.clone())
     }
 

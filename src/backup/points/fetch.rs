@@ -18,7 +18,7 @@ use matrixkv_client::{
     Client,
     api::export::{ChangesPage, ChangesRequest, EscapedRange, Page, RowsRequest},
     row_format::{escape, unescape},
-    tool::parse,
+    tool::{ResponseError, parse},
 };
 use matrixkv_env::Platform;
 use serde::{Serialize, de::DeserializeOwned};
@@ -81,7 +81,7 @@ pub(super) async fn ask<T: DeserializeOwned>(
 ) -> Result<T, PointError> {
     let answer =
         client.request(method, path, None, body).await.map_err(|error| PointError::Nodes(error.to_string()))?;
-    parse(&answer).map_err(|why| match answer.status {
+    parse(&answer).map_err(|ResponseError(why)| match answer.status {
         401 | 403 => PointError::Denied(why),
         404 => PointError::Unsupported,
         _ => PointError::Nodes(why),

@@ -148,7 +148,7 @@ impl Recorder {
         let mut snapshot = Snapshot {
             env: self.env.clone(),
             client: self.client.clone(),
-            cut: name.parse().map_err(PointError::Nodes)?,
+            cut: name.parse::<ConsistentSnapshotId>().map_err(|error| PointError::Nodes(error.to_string()))?,
             // With an earlier time a restore could show a write from after the moment that it was asked for.
             time: self.env.unix_time(),
             position: None,

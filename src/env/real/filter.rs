@@ -22,10 +22,15 @@ const LINGER_BYTES_MAX: u64 = 4 << 20;
 /// Limits how many rejected connections this process keeps open at a time, since each holds a file descriptor.
 static LINGER_PERMITS: Semaphore = Semaphore::const_new(16);
 
+/// A connection is refused because of its source address. Holds the message that is sent to the caller.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct UntrustedCaller(pub String);
+
 /// Decides which IP addresses may connect. All addresses passed to it are in canonical form.
 pub trait CallerFilter: fmt::Debug + Send + Sync {
-    /// Checks whether `caller` may connect to this node's address `local`. The error is the message sent to the caller.
-    fn check(&self, caller: IpAddr, local: IpAddr, is_peer_port: bool) -> Result<(), String>;
+    /// Checks whether `caller` may connect to this node's address `local`.
+    fn check(&self, caller: IpAddr, local: IpAddr, is_peer_port: bool) -> Result<(), UntrustedCaller>;
 
     /// Returns whether `caller` is on one of the networks of this node's container, and is not that network's host.
     fn is_container(&self, caller: IpAddr) -> bool;

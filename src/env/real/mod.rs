@@ -30,7 +30,7 @@ use std::{
 
 pub use disk::{RealDisk, RealFile};
 #[doc(hidden)]
-pub use filter::CallerFilter;
+pub use filter::{CallerFilter, UntrustedCaller};
 use futures_util::FutureExt;
 use matrixkv_base::types::{Instant, Rng};
 pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
@@ -42,7 +42,7 @@ use simulated::SimulatedNetwork;
 pub use tcp::RealListener;
 #[doc(hidden)]
 pub use tcp::bind_socket;
-pub use tls::{Authorities, Tls, TlsFiles, is_valid_for_host};
+pub use tls::{Authorities, Tls, TlsError, TlsFiles, is_valid_for_host};
 #[doc(hidden)]
 pub use tls::{IssueCertificate, read_pem};
 use tokio::{

@@ -14,7 +14,7 @@ use rustix::{io::Errno, net::sockopt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 
 use super::{
-    filter::{self, CallerFilter},
+    filter::{self, CallerFilter, UntrustedCaller},
     stream::RealStream,
     tls::{CallerKind, Tls},
 };
@@ -68,7 +68,7 @@ impl RealListener {
             let local = stream.local_addr()?.ip().to_canonical();
             match filter.check(from.ip().to_canonical(), local, self.protocol == PortKind::Peers) {
                 Ok(()) => return Ok((stream, from)),
-                Err(reason) => filter::refuse(stream, &reason, self.protocol),
+                Err(UntrustedCaller(reason)) => filter::refuse(stream, &reason, self.protocol),
             }
         }
     }

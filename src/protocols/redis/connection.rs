@@ -277,7 +277,7 @@ fn parse_request(request: Request, session: &mut Session, batch: &CommandBatch) 
     let max = batch.gateway.limits.body_bytes_max;
     let (name, reason) = match request {
         Request::Args(args) => {
-            let command = parse(&args, batch.gateway.env.unix_time().as_millis() as u64).map_err(Reply::Error)?;
+            let command = parse(&args, batch.gateway.env.unix_time().as_millis() as u64)?;
             session.check_database(&command, batch)?;
             return Ok(command);
         }

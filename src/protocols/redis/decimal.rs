@@ -9,26 +9,32 @@ const DECIMAL_PLACES: i64 = 17;
 const BYTES_MAX: usize = 5 << 10;
 /// The largest decimal exponent of a number, positive or negative. This roughly matches Redis.
 const EXPONENT_MAX: i128 = 4932;
-const NOT_FLOAT_ERROR: &str = "value is not a valid float";
-const NOT_FINITE_ERROR: &str = "increment would produce NaN or Infinity";
 
-/// Adds two decimal numbers given as text. Fails with an error message if an operand is not a number, or if the sum
-/// would not be finite.
-pub(super) fn add(left: &[u8], right: &[u8]) -> Result<String, &'static str> {
-    let (Some(left), Some(right)) = (parse_decimal(left)?, parse_decimal(right)?) else { return Err(NOT_FINITE_ERROR) };
+/// The reason why two decimal numbers cannot be added.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum DecimalError {
+    #[error("value is not a valid float")]
+    NotFloat,
+    #[error("increment would produce NaN or Infinity")]
+    NotFinite,
+}
+
+/// Adds two decimal numbers given as text. Fails if an operand is not a number, or if the sum would not be finite.
+pub(super) fn add(left: &[u8], right: &[u8]) -> Result<String, DecimalError> {
+    let (Some(left), Some(right)) = (parse_decimal(left)?, parse_decimal(right)?) else { return Err(DecimalError::NotFinite) };
     let sum = (left + right).with_scale_round(DECIMAL_PLACES, RoundingMode::HalfEven);
     if magnitude(&sum) > EXPONENT_MAX {
-        return Err(NOT_FINITE_ERROR);
+        return Err(DecimalError::NotFinite);
     }
     let text = sum.to_plain_string();
     Ok(if sum.is_zero() { "0" } else { text.trim_end_matches('0').trim_end_matches('.') }.to_owned())
 }
 
 /// Parses a decimal number. Returns `None` for an infinity.
-fn parse_decimal(text: &[u8]) -> Result<Option<BigDecimal>, &'static str> {
+fn parse_decimal(text: &[u8]) -> Result<Option<BigDecimal>, DecimalError> {
     let text = Some(text).filter(|text| text.len() < BYTES_MAX).and_then(|text| str::from_utf8(text).ok());
     // Validate with Rust's `f64` parser, whose syntax is closer to that of Redis than `BigDecimal`'s is.
-    let text = text.filter(|text| text.parse::<f64>().is_ok_and(|number| !number.is_nan())).ok_or(NOT_FLOAT_ERROR)?;
+    let text = text.filter(|text| text.parse::<f64>().is_ok_and(|number| !number.is_nan())).ok_or(DecimalError::NotFloat)?;
     if text.contains(['i', 'I']) {
         return Ok(None);
     }
@@ -36,7 +42,7 @@ fn parse_decimal(text: &[u8]) -> Result<Option<BigDecimal>, &'static str> {
         // Accept zero with any exponent, however large.
         Ok(number) if number.is_zero() => Ok(Some(BigDecimal::zero())),
         Ok(number) if magnitude(&number).abs() <= EXPONENT_MAX => Ok(Some(number)),
-        _ => Err(NOT_FLOAT_ERROR),
+        _ => Err(DecimalError::NotFloat),
     }
 }
 
@@ -69,8 +75,8 @@ mod tests {
             assert_eq!(add(left.as_bytes(), right.as_bytes()).as_deref(), Ok(sum));
         }
         for invalid in ["", "abc", "1 ", "nan", "1_0", "1e5000", "1e-9223372036854775807", &"0".repeat(6000)] {
-            assert_eq!(add(invalid.as_bytes(), b"1"), Err(NOT_FLOAT_ERROR), "{invalid}");
+            assert_eq!(add(invalid.as_bytes(), b"1"), Err(DecimalError::NotFloat), "{invalid}");
         }
-        assert_eq!([add(b"inf", b"1"), add(b"9e4931", b"9e4931")], [Err(NOT_FINITE_ERROR), Err(NOT_FINITE_ERROR)]);
+        assert_eq!([add(b"inf", b"1"), add(b"9e4931", b"9e4931")], [Err(DecimalError::NotFinite), Err(DecimalError::NotFinite)]);
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use matrixkv_base::{
     config::Limits,
-    wire::{Change, KeyUse, ObservedKey, Program},
+    wire::{Change, KeyUse, ObservedKey, OpError, Program},
 };
 use matrixkv_node::error::Error;
 
@@ -96,7 +96,7 @@ impl KeyCommand {
     }
 
     /// Checks the command's keys and values against the size limits.
-    pub fn check_sizes(&self, limits: &Limits) -> Result<(), String> {
+    pub fn check_sizes(&self, limits: &Limits) -> Result<(), OpError> {
         if let KeyCommand::Rename { from, to, .. } | KeyCommand::Copy { from, to, .. } = self {
             Program::check_key(from, limits.key_bytes_max)?;
             Program::check_key(to, limits.key_bytes_max)?;
@@ -106,7 +106,7 @@ impl KeyCommand {
 }
 
 /// Checks the keys and values of single-key commands against the size limits.
-pub(super) fn check_part_sizes(parts: &[(Bytes, SingleKeyCommand)], limits: &Limits) -> Result<(), String> {
+pub(super) fn check_part_sizes(parts: &[(Bytes, SingleKeyCommand)], limits: &Limits) -> Result<(), OpError> {
     for (key, command) in parts {
         Program::check_key(key, limits.key_bytes_max)?;
         if let SingleKeyCommand::Set { value, .. } | SingleKeyCommand::SetIf { value, .. } = command {
@@ -118,7 +118,7 @@ pub(super) fn check_part_sizes(parts: &[(Bytes, SingleKeyCommand)], limits: &Lim
 
 /// Returns whether `key` has a length that the store accepts.
 pub(super) fn is_storable(key: &[u8], limits: &Limits) -> bool {
-    (1..=limits.key_bytes_max).contains(&key.len())
+    Program::check_key(key, limits.key_bytes_max).is_ok()
 }
 
 /// The working copy of a transaction's keys, with the effects of the commands evaluated so far.

@@ -19,7 +19,7 @@ impl CommandBatch {
         on_keys @ (keys, combine): &PerKeyCommand,
     ) -> Result<ReservedReply, CommandError> {
         keys.iter().try_for_each(|(key, command)| self.gateway.caller().require_key_access(key, command.is_read()))?;
-        check_part_sizes(keys, &self.gateway.limits).map_err(Error::invalid)?;
+        check_part_sizes(keys, &self.gateway.limits).map_err(|error| Error::invalid(error.to_string()))?;
         let [(key, command)] = &keys[..] else {
             return Box::pin(self.transact_one(TxnCommand::OnKeys(KeyCommand::PerKey(on_keys.clone())))).await;
         };

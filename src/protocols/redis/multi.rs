@@ -35,7 +35,7 @@ impl MultiQueue {
         if !self.is_aborted {
             let (args, bytes) = match &command {
                 Command::OnKeys(_, command) => (command.uses().count(), command.bytes()),
-                Command::Invalid(reason) => (1, reason.len()),
+                Command::Invalid(reason) => (1, reason.to_string().len()),
                 Command::Other(_, args) => (args.len().max(1), args.iter().map(Bytes::len).sum()),
             };
             self.args += args;
@@ -91,7 +91,7 @@ impl WatchedKeys {
 
     async fn read_keys(&self, keys: BTreeMap<Bytes, bool>, batch: &CommandBatch) -> Result<ObservedKeys, CommandError> {
         let bytes_max = batch.gateway.limits.key_bytes_max;
-        keys.keys().try_for_each(|key| Program::check_key(key, bytes_max)).map_err(Error::invalid)?;
+        keys.keys().try_for_each(|key| Program::check_key(key, bytes_max)).map_err(|error| Error::invalid(error.to_string()))?;
         let count = self.observed_keys.len() + keys.len();
         batch.check_key_count(count)?;
         if batch.lacks_reservation {

@@ -15,7 +15,7 @@ use matrixkv_node::gateway::Gateway;
 
 use super::{
     name::CommandName,
-    parse::{SYNTAX_ERROR, to_keyword},
+    parse::{InvalidCommand, to_keyword},
     resp::Reply,
 };
 
@@ -81,7 +81,7 @@ impl ClientList {
                 ids.sort_unstable();
                 Some(ids)
             }
-            _ => return Reply::Error(SYNTAX_ERROR.into()),
+            _ => return InvalidCommand::Syntax.into(),
         };
         let all = lock(&self.0);
         let wanted = all.iter().filter(|(id, _)| ids.as_ref().is_none_or(|ids| ids.binary_search(id).is_ok()));

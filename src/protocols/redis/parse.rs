@@ -9,6 +9,7 @@ use super::{
     draft::{KeyCommand, ReplyCombiner},
     empty_key::to_stored_key,
     name::CommandName,
+    resp::Reply,
     single_key::{ExpireCondition, SetReply, SingleKeyCommand, TimeUnit},
     slot::Expiry,
 };
@@ -21,16 +22,39 @@ const QUOTED_BYTES_MAX: usize = 128;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Command {
     OnKeys(CommandName, KeyCommand),
-    /// A command on keys that has an invalid argument, with the error message.
-    Invalid(String),
+    /// A command on keys that has an invalid argument.
+    Invalid(InvalidCommand),
     /// A command without key arguments, or a script or `WATCH`, with its arguments. For [`CommandName::Unknown`], the
     /// list starts with the command name.
     Other(CommandName, Vec<Bytes>),
 }
 
-pub(super) const SYNTAX_ERROR: &str = "ERR syntax error";
-pub(super) const NO_DATABASE_ERROR: &str = "ERR DB index is out of range";
-pub(super) const NOT_INTEGER_ERROR: &str = "ERR value is not an integer or out of range";
+/// The reason why a command is rejected before it runs. It displays as the text of the error reply.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum InvalidCommand {
+    #[error("ERR syntax error")]
+    Syntax,
+    /// The command names a database other than 0.
+    #[error("ERR DB index is out of range")]
+    NoDatabase,
+    #[error("ERR value is not an integer or out of range")]
+    NotInteger,
+    /// Any other reason. The text starts with an error code, such as `ERR`.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<&str> for InvalidCommand {
+    fn from(text: &str) -> InvalidCommand {
+        InvalidCommand::Other(text.to_owned())
+    }
+}
+
+impl From<InvalidCommand> for Reply {
+    fn from(error: InvalidCommand) -> Reply {
+        Reply::Error(error.to_string())
+    }
+}
 
 /// The arguments of a command.
 struct CommandArgs<'a> {
@@ -41,7 +65,7 @@ struct CommandArgs<'a> {
 }
 
 /// Parses a request, whose first element is the command name. `now` is the Unix time in milliseconds.
-pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, String> {
+pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, InvalidCommand> {
     let (word, args) = request.split_first().ok_or("ERR empty command")?;
     let Ok(name) = to_keyword(word).parse::<CommandName>() else {
         return Ok(Command::Other(CommandName::Unknown, request.to_vec()));
@@ -54,7 +78,7 @@ pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, String> {
     })
 }
 
-fn check_arity(name: CommandName, args: &[Bytes]) -> Result<(), String> {
+fn check_arity(name: CommandName, args: &[Bytes]) -> Result<(), InvalidCommand> {
     if !name.arity().contains(&args.len()) {
         return Err(wrong_arity_error(name));
     }
@@ -66,13 +90,15 @@ fn check_arity(name: CommandName, args: &[Bytes]) -> Result<(), String> {
         Some((_, arity)) if arity.contains(&(args.len() - 1)) => Ok(()),
         Some(_) => Err(wrong_arity_error(format_args!("{name}|{word}"))),
         None => {
-            Err(format!("ERR unknown subcommand '{}'. Try {name} HELP.", printable_prefix(&args[0], QUOTED_BYTES_MAX)))
+            let quoted = printable_prefix(&args[0], QUOTED_BYTES_MAX);
+            Err(InvalidCommand::Other(format!("ERR unknown subcommand '{quoted}'. Try {name} HELP.")))
         }
     }
 }
 
-pub(super) fn wrong_arity_error(name: impl Display) -> String {
-    format!("ERR wrong number of arguments for '{}' command", name.to_string().to_ascii_lowercase())
+pub(super) fn wrong_arity_error(name: impl Display) -> InvalidCommand {
+    let name = name.to_string().to_ascii_lowercase();
+    InvalidCommand::Other(format!("ERR wrong number of arguments for '{name}' command"))
 }
 
 /// Returns the error message for an unknown command.
@@ -102,13 +128,13 @@ pub(super) fn to_keyword(arg: &Bytes) -> String {
     String::from_utf8_lossy(&arg[..arg.len().min(KEYWORD_BYTES_MAX)]).to_ascii_uppercase()
 }
 
-pub(super) fn integer_argument(text: &Bytes) -> Result<i64, String> {
-    parse_integer(text).ok_or_else(|| NOT_INTEGER_ERROR.to_owned())
+pub(super) fn integer_argument(text: &Bytes) -> Result<i64, InvalidCommand> {
+    parse_integer(text).ok_or(InvalidCommand::NotInteger)
 }
 
 /// Returns an error unless `text` is 0, the index of the only database.
-pub(super) fn check_database(text: &Bytes) -> Result<(), String> {
-    if integer_argument(text)? == 0 { Ok(()) } else { Err(NO_DATABASE_ERROR.into()) }
+pub(super) fn check_database(text: &Bytes) -> Result<(), InvalidCommand> {
+    if integer_argument(text)? == 0 { Ok(()) } else { Err(InvalidCommand::NoDatabase) }
 }
 
 impl CommandArgs<'_> {
@@ -118,7 +144,7 @@ impl CommandArgs<'_> {
     }
 
     /// Parses a command on keys. Returns `None` for any other command.
-    fn parse_key_command(&self) -> Result<Option<KeyCommand>, String> {
+    fn parse_key_command(&self) -> Result<Option<KeyCommand>, InvalidCommand> {
         let each = |on_key: SingleKeyCommand, combine| {
             KeyCommand::PerKey((self.args.iter().map(|key| (to_stored_key(key), on_key.clone())).collect(), combine))
         };
@@ -145,7 +171,7 @@ impl CommandArgs<'_> {
     }
 
     /// Parses the key-value pairs of `MSET` or `MSETNX`. If a key is repeated, its last value wins.
-    fn pairs(&self) -> Result<Vec<(Bytes, SingleKeyCommand)>, String> {
+    fn pairs(&self) -> Result<Vec<(Bytes, SingleKeyCommand)>, InvalidCommand> {
         let (pairs, rest) = self.args.as_chunks::<2>();
         let set =
             |[key, value]: &[Bytes; 2]| (to_stored_key(key), set(value, When::Always, Expiry::Forever, SetReply::Ok));
@@ -154,15 +180,15 @@ impl CommandArgs<'_> {
     }
 
     /// Parses `COPY from to [DB 0] [REPLACE]`.
-    fn copy(&self) -> Result<KeyCommand, String> {
+    fn copy(&self) -> Result<KeyCommand, InvalidCommand> {
         let ([from, to], options) = self.split();
         let mut options = options.iter();
         let mut may_replace = false;
         while let Some(option) = options.next() {
             match &to_keyword(option)[..] {
                 "REPLACE" => may_replace = true,
-                "DB" => check_database(options.next().ok_or(SYNTAX_ERROR)?)?,
-                _ => return Err(SYNTAX_ERROR.into()),
+                "DB" => check_database(options.next().ok_or(InvalidCommand::Syntax)?)?,
+                _ => return Err(InvalidCommand::Syntax),
             }
         }
         let from = to_stored_key(from);
@@ -174,9 +200,12 @@ impl CommandArgs<'_> {
     }
 
     /// Parses an expiry. `unit` is `EX`, `PX`, `EXAT` or `PXAT`.
-    fn expiry(&self, unit: &str, length: &Bytes) -> Result<Expiry, String> {
+    fn expiry(&self, unit: &str, length: &Bytes) -> Result<Expiry, InvalidCommand> {
         let length = integer_argument(length)?;
-        let invalid = || format!("ERR invalid expire time in '{}' command", self.name.to_string().to_ascii_lowercase());
+        let invalid = || {
+            let name = self.name.to_string().to_ascii_lowercase();
+            InvalidCommand::Other(format!("ERR invalid expire time in '{name}' command"))
+        };
         let millis = if unit.starts_with('P') { Some(length) } else { length.checked_mul(1000) }.ok_or_else(invalid)?;
         let is_absolute = unit.ends_with("AT");
         let end = if is_absolute { Some(millis) } else { millis.checked_add(self.now as i64) }.ok_or_else(invalid)?;
@@ -193,7 +222,7 @@ impl CommandArgs<'_> {
     }
 
     /// Parses a command whose only key is its first argument. Returns `None` for any other command.
-    fn parse_single_key_command(&self) -> Result<Option<SingleKeyCommand>, String> {
+    fn parse_single_key_command(&self) -> Result<Option<SingleKeyCommand>, InvalidCommand> {
         Ok(Some(match (self.name, self.args) {
             (CommandName::Get, _) => SingleKeyCommand::Get,
             (CommandName::Strlen, _) => SingleKeyCommand::Length,
@@ -238,7 +267,7 @@ impl CommandArgs<'_> {
         }))
     }
 
-    fn set(&self) -> Result<SingleKeyCommand, String> {
+    fn set(&self) -> Result<SingleKeyCommand, InvalidCommand> {
         let ([_, value], options) = self.split();
         let mut when = When::Always;
         let mut ttl_option = None;
@@ -250,7 +279,7 @@ impl CommandArgs<'_> {
                 "NX" if when != When::Present && expected.is_none() => when = When::Absent,
                 "XX" if when != When::Absent && expected.is_none() => when = When::Present,
                 "IFEQ" if when == When::Always && expected.is_none() => {
-                    expected = Some(options.next().ok_or(SYNTAX_ERROR)?)
+                    expected = Some(options.next().ok_or(InvalidCommand::Syntax)?)
                 }
                 "GET" => reply = SetReply::OldValue,
                 word => parse_ttl_option(&mut ttl_option, word, "KEEPTTL", &mut options)?,
@@ -269,7 +298,7 @@ impl CommandArgs<'_> {
         })
     }
 
-    fn get_and_expire(&self) -> Result<SingleKeyCommand, String> {
+    fn get_and_expire(&self) -> Result<SingleKeyCommand, InvalidCommand> {
         let mut ttl_option = None;
         let mut options = self.args[1..].iter();
         while let Some(option) = options.next() {
@@ -284,13 +313,16 @@ impl CommandArgs<'_> {
         })
     }
 
-    fn expire(&self, unit: &str) -> Result<SingleKeyCommand, String> {
+    fn expire(&self, unit: &str) -> Result<SingleKeyCommand, InvalidCommand> {
         let ([_, length], options) = self.split();
         let mut given = [false; 4];
         for option in options {
             let index = ["NX", "XX", "GT", "LT"].iter().position(|known| option.eq_ignore_ascii_case(known.as_bytes()));
-            given[index
-                .ok_or_else(|| format!("ERR Unsupported option {}", printable_prefix(option, KEYWORD_BYTES_MAX)))?] = true;
+            let Some(index) = index else {
+                let quoted = printable_prefix(option, KEYWORD_BYTES_MAX);
+                return Err(InvalidCommand::Other(format!("ERR Unsupported option {quoted}")));
+            };
+            given[index] = true;
         }
         let condition = match given {
             [false, false, false, false] => ExpireCondition::Always,
@@ -315,12 +347,12 @@ fn parse_ttl_option<'a>(
     word: &str,
     flag: &str,
     rest: &mut impl Iterator<Item = &'a Bytes>,
-) -> Result<(), String> {
+) -> Result<(), InvalidCommand> {
     let length = match word {
-        _ if ttl_option.as_ref().is_some_and(|(earlier, _)| earlier != word) => return Err(SYNTAX_ERROR.into()),
-        "EX" | "PX" | "EXAT" | "PXAT" => Some(rest.next().ok_or(SYNTAX_ERROR)?),
+        _ if ttl_option.as_ref().is_some_and(|(earlier, _)| earlier != word) => return Err(InvalidCommand::Syntax),
+        "EX" | "PX" | "EXAT" | "PXAT" => Some(rest.next().ok_or(InvalidCommand::Syntax)?),
         _ if word == flag => None,
-        _ => return Err(SYNTAX_ERROR.into()),
+        _ => return Err(InvalidCommand::Syntax),
     };
     *ttl_option = Some((word.to_owned(), length));
     Ok(())
@@ -334,7 +366,7 @@ fn set(value: &Bytes, when: When, expiry: Expiry, reply: SetReply) -> SingleKeyC
 mod tests {
     use super::*;
 
-    fn parsed(text: &str) -> Result<Command, String> {
+    fn parsed(text: &str) -> Result<Command, InvalidCommand> {
         parse(&text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect::<Vec<_>>(), 1_000_000)
     }
 
@@ -378,6 +410,7 @@ mod tests {
             ("SETRANGE k -1 v", "out of range"),
         ] {
             let (Err(error) | Ok(Command::Invalid(error))) = parsed(invalid) else { panic!("{invalid} is valid") };
+            let error = error.to_string();
             assert!(error.contains(part) && error.starts_with("ERR "), "{invalid}: {error}");
         }
     }

@@ -20,8 +20,8 @@ pub(super) fn stateless_reply(name: CommandName, args: &[Bytes], now: Duration) 
     Some(match (name, args) {
         (CommandName::Ping, []) => Reply::status("PONG"),
         (CommandName::Ping | CommandName::Echo, [text]) => Reply::Text(text.clone()),
-        (CommandName::Ping, _) => Reply::Error(wrong_arity_error(name)),
-        (CommandName::Select, [number]) => check_database(number).map_or_else(Reply::Error, |()| Reply::OK),
+        (CommandName::Ping, _) => wrong_arity_error(name).into(),
+        (CommandName::Select, [number]) => check_database(number).map_or_else(Reply::from, |()| Reply::OK),
         (CommandName::Time, _) => {
             Reply::List(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())])
         }

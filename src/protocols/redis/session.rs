@@ -23,7 +23,7 @@ use super::{
     multi::{MultiQueue, WatchedKeys},
     name::CommandName,
     observe::{self, ClientEntry, ClientList},
-    parse::{Command, SYNTAX_ERROR, printable_prefix, to_keyword, unknown_command_error},
+    parse::{Command, InvalidCommand, printable_prefix, to_keyword, unknown_command_error},
     resp::Reply,
     script::Scripts,
     sentinel::{self, SentinelAddresses},
@@ -231,7 +231,7 @@ impl Session {
             Command::Invalid(_) => false,
         };
         let (name, result) = match command {
-            Command::Invalid(reason) => return Reply::Error(reason).into(),
+            Command::Invalid(reason) => return Reply::from(reason).into(),
             Command::OnKeys(name, command) => {
                 (name, batch.retry_until_memory(|| batch.transact_one(TxnCommand::OnKeys(command.clone()))).await)
             }
@@ -296,7 +296,7 @@ impl Session {
             _ if name.runs_script() => {
                 match scripts.call(name, args, batch).await.map_err(CommandError::into_failure)? {
                     Ok(call) => return Ok(TxnCommand::Script(call)),
-                    Err(reason) => Reply::Error(reason),
+                    Err(reason) => reason.into(),
                 }
             }
             CommandName::Script => scripts.command(args, batch).await.map_err(CommandError::into_failure)?,
@@ -390,7 +390,7 @@ impl Session {
         for command in commands {
             let txn_command = match command {
                 Command::OnKeys(_, command) => TxnCommand::OnKeys(command),
-                Command::Invalid(reason) => TxnCommand::Replied(Reply::Error(reason)),
+                Command::Invalid(reason) => TxnCommand::Replied(reason.into()),
                 Command::Other(name, args) => batch
                     .with_deadline(true, self.prepare_txn_command(name, &args, batch))
                     .await
@@ -431,7 +431,7 @@ impl Session {
                 batch.ensure_no_failed_write()?;
                 all_keys::flush(&batch.gateway).await.map(ReservedReply::from)
             }
-            _ => Ok(Reply::Error(SYNTAX_ERROR.into()).into()),
+            _ => Ok(Reply::from(InvalidCommand::Syntax).into()),
         }
     }
 
@@ -476,7 +476,7 @@ impl Session {
                 Reply::OK
             }
             (CommandName::Unknown, _) => Reply::Error(unknown_command_error(args)),
-            _ => Reply::Error(SYNTAX_ERROR.into()),
+            _ => Reply::from(InvalidCommand::Syntax),
         }
     }
 

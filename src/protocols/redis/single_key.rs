@@ -1,13 +1,14 @@
 //! Commands on a single key. Most map to one store operation, and all can be evaluated locally on a key that has been
 //! read.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, fmt::Display};
 
 use bytes::Bytes;
-use matrixkv_base::wire::{Edit, KeyUse, Op, OpResult, Step, StepResult, Ttl, When, Write, WriteDetail};
+use matrixkv_base::wire::{Edit, KeyUse, Op, OpResult, Program, Step, StepResult, Ttl, When, Write, WriteDetail};
 
 use super::{
     decimal,
+    parse::InvalidCommand,
     resp::Reply,
     slot::{CommandClock, Expiry, WorkingKey, expires_at_ms, millis_left},
 };
@@ -82,11 +83,11 @@ pub(super) enum SingleKeyCommand {
     RemoveIf(Bytes),
     GetAndRemove,
     GetAndExpire(Expiry),
-    /// `GETEX` with an invalid expiry, and the error message. Redis returns that error only if the key exists.
-    InvalidGetEx(String),
+    /// `GETEX` with an invalid expiry, and its error. Redis returns that error only if the key exists.
+    InvalidGetEx(InvalidCommand),
 }
 
-fn error(reason: &str) -> Reply {
+fn error(reason: impl Display) -> Reply {
     Reply::Error(format!("ERR {reason}"))
 }
 
@@ -277,7 +278,7 @@ impl SingleKeyCommand {
                 }
                 Reply::text_or_nil(old)
             }
-            SingleKeyCommand::InvalidGetEx(reason) if exists => Reply::Error(reason.clone()),
+            SingleKeyCommand::InvalidGetEx(reason) if exists => reason.clone().into(),
             SingleKeyCommand::InvalidGetEx(_) => Reply::Nil,
         }
     }
@@ -326,16 +327,15 @@ fn add(working_key: &mut WorkingKey, by: i64, value_bytes_max: usize) -> Reply {
             working_key.put(value.unwrap_or_default(), Some(Ttl::Keep));
             Reply::Number(sum)
         }
-        Err(reason) => error(&reason),
+        Err(reason) => error(reason),
     }
 }
 
 fn write_at(working_key: &mut WorkingKey, at: usize, part: &[u8], value_bytes_max: usize) -> Reply {
     let length = working_key.length().max(at.saturating_add(part.len()));
-    if length > value_bytes_max {
+    if let Err(reason) = Program::check_value(length, value_bytes_max) {
         // Include the Redis wording, which clients recognise.
-        let reason = "string exceeds maximum allowed size";
-        return error(&format!("value: {length} bytes; 0 to {value_bytes_max} are valid ({reason})"));
+        return error(format_args!("{reason} (string exceeds maximum allowed size)"));
     }
     working_key.write_at(at, part);
     Reply::Number(length as i64)

@@ -6,6 +6,8 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::tool::ResponseError;
+
 /// The maximum size of one event that a [`Parser`] accepts. Escapes and base64 can make a value up to eight times
 /// longer.
 const EVENT_BYTES_MAX: usize = 1 << 30;
@@ -247,26 +249,29 @@ impl Parser {
     }
 
     /// Returns the next message, or `None` if it is not complete yet. After an error, the stream must be discarded.
-    pub fn next_message(&mut self) -> Result<Option<Message>, String> {
+    pub fn next_message(&mut self) -> Result<Option<Message>, ResponseError> {
         let Some(found) = self.buffer[self.search_offset..].windows(2).position(|pair| pair == b"\n\n") else {
             self.search_offset = self.buffer.len().saturating_sub(1).max(self.consumed);
-            let is_too_long = self.buffer.len() - self.consumed > EVENT_BYTES_MAX;
-            return if is_too_long { Err("a watch event exceeds the size limit".into()) } else { Ok(None) };
+            if self.buffer.len() - self.consumed > EVENT_BYTES_MAX {
+                return Err(ResponseError::new("a watch event exceeds the size limit"));
+            }
+            return Ok(None);
         };
         let lines = self.consumed..self.search_offset + found;
         self.consumed = lines.end + 2;
         self.search_offset = self.consumed;
-        parse(str::from_utf8(&self.buffer[lines]).map_err(|_| "an event of the watch is not UTF-8")?).map(Some)
+        let text = str::from_utf8(&self.buffer[lines]);
+        parse(text.map_err(|_| ResponseError::new("an event of the watch is not UTF-8"))?).map(Some)
     }
 }
 
-fn parse(lines: &str) -> Result<Message, String> {
+fn parse(lines: &str) -> Result<Message, ResponseError> {
     let field = |name: &str| lines.split('\n').find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
     let name = field("event").unwrap_or_default();
     let data = serde_json::from_str(field("data").unwrap_or_default());
-    let data = data.map_err(|error| format!("the data of the event {name:?} cannot be read: {error}"))?;
+    let data = data.map_err(|error| ResponseError(format!("the data of the event {name:?} cannot be read: {error}")))?;
     let event =
-        Event::from_parts(name, data).ok_or_else(|| format!("the event {name:?} is unknown or lacks a field"))?;
+        Event::from_parts(name, data).ok_or_else(|| ResponseError(format!("the event {name:?} is unknown or lacks a field")))?;
     Ok(Message {
         event,
         id: field("token").or_else(|| field("id")).map(Into::into),

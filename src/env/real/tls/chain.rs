@@ -15,7 +15,7 @@ use rustls::{
 };
 use webpki::{EndEntityCert, KeyUsage};
 
-use super::cause::describe_certificate_error;
+use super::{TlsError, cause::describe_certificate_error};
 
 /// The OID of the extended key usage `serverAuth`, 1.3.6.1.5.5.7.3.1.
 const SERVER_AUTH: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 1];
@@ -33,7 +33,7 @@ pub struct Authorities {
 
 impl Authorities {
     /// Creates a trust store from CA certificates.
-    pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Result<Authorities, String> {
+    pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Result<Authorities, TlsError> {
         let mut roots = RootCertStore::empty();
         for certificate in &certificates {
             roots.add(certificate.clone()).map_err(describe)?;
@@ -41,7 +41,7 @@ impl Authorities {
         let roots = Arc::new(roots);
         let provider = provider();
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-        Ok(Authorities { certificates, roots, client_verifier: clients.map_err(|error| error.to_string())?, provider })
+        Ok(Authorities { certificates, roots, client_verifier: clients.map_err(TlsError::new)?, provider })
     }
 
     /// Returns the trusted CA certificates.
@@ -51,20 +51,20 @@ impl Authorities {
 
     /// Verifies `chain` as a client port would. Returns the earliest expiry among its certificates and their CA, as
     /// time since the Unix epoch.
-    pub fn check_client(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, String> {
+    pub fn check_client(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, TlsError> {
         self.check(&*self.client_verifier, chain)
     }
 
     /// Verifies `chain` as a port between nodes would. Returns the earliest expiry, like [`Self::check_client`].
-    pub fn check_node(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, String> {
+    pub fn check_node(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, TlsError> {
         self.check(self, chain)
     }
 
-    fn check(&self, verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>]) -> Result<Duration, String> {
-        let (first, intermediates) = chain.split_first().ok_or("there is no certificate")?;
+    fn check(&self, verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>]) -> Result<Duration, TlsError> {
+        let (first, intermediates) = chain.split_first().ok_or_else(|| TlsError::new("there is no certificate"))?;
         let now = UnixTime::now();
         verifier.verify_client_cert(first, intermediates, now).map_err(describe)?;
-        self.path_expiry(first, intermediates, now).map_err(|error| format!("the certificate is not valid: {error}"))
+        self.path_expiry(first, intermediates, now).map_err(|error| TlsError(format!("the certificate is not valid: {error}")))
     }
 
     /// Returns the earliest expiry on the verified path from `first` to a trusted CA. Other certificates are ignored,
@@ -92,10 +92,10 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn describe(error: Error) -> String {
+fn describe(error: Error) -> TlsError {
     match error {
-        Error::InvalidCertificate(error) => format!("the certificate {}", describe_certificate_error(&error)),
-        other => other.to_string(),
+        Error::InvalidCertificate(error) => TlsError(format!("the certificate {}", describe_certificate_error(&error))),
+        other => TlsError::new(other),
     }
 }
 

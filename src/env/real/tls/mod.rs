@@ -15,7 +15,7 @@ mod self_signed;
 pub(super) mod subject;
 
 use std::{
-    fs, io,
+    fmt, fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{Arc, RwLock},
@@ -49,6 +49,18 @@ const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// from the time of issue, in either direction.
 const RENEW_AFTER: Duration = Duration::from_hours(24);
 
+/// A certificate, private key or cluster secret cannot be read, or is not valid. The message is for administrators.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct TlsError(String);
+
+impl TlsError {
+    /// Creates an error that displays `message`.
+    pub fn new(message: impl fmt::Display) -> TlsError {
+        TlsError(message.to_string())
+    }
+}
+
 /// The paths of the PEM files that configure TLS.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TlsFiles {
@@ -59,9 +71,9 @@ pub struct TlsFiles {
 }
 
 /// Issues the certificate of a process from the cluster's secret.
-pub trait IssueCertificate: std::fmt::Debug + Send + Sync {
+pub trait IssueCertificate: fmt::Debug + Send + Sync {
     /// Issues a new certificate and private key, signed with the CA key that the file `secret` currently contains.
-    fn issue(&self, secret: &Path) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), String>;
+    fn issue(&self, secret: &Path) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), TlsError>;
 }
 
 /// The source of a process's certificates.
@@ -131,25 +143,32 @@ impl Tls {
     /// `clients_need_certificate` is set, every port requires a client certificate. Otherwise only the ports between
     /// nodes do.
     pub fn read(files: TlsFiles, clients_need_certificate: bool) -> Result<Tls, String> {
+        // The error is a string because this signature is promised to programs, see docs/reference/rust-client.md.
+        Tls::load(files, clients_need_certificate).map_err(|error| error.to_string())
+    }
+
+    /// Loads the TLS configuration like [`Self::read`], but fails with a [`TlsError`].
+    #[doc(hidden)]
+    pub fn load(files: TlsFiles, clients_need_certificate: bool) -> Result<Tls, TlsError> {
         Tls::with_hosts(CertificateSource { files, issuer: None }, clients_need_certificate, None)
     }
 
     /// Loads the TLS configuration of a node that is reachable at `addresses`. Fails if other nodes would reject its
     /// certificate chain. A host name that the certificate does not cover is only logged, since that address may never
     /// be dialled.
-    pub fn read_for_node(files: TlsFiles, clients_need_certificate: bool, addresses: &[&str]) -> Result<Tls, String> {
+    pub fn read_for_node(files: TlsFiles, clients_need_certificate: bool, addresses: &[&str]) -> Result<Tls, TlsError> {
         let mut hosts: Vec<_> = addresses.iter().map(|address| host_of(address).to_owned()).collect();
         hosts.sort();
         hosts.dedup();
         let tls =
             Tls::with_hosts(CertificateSource { files, issuer: None }, clients_need_certificate, Some(hosts.into()))?;
-        tls.state().uncovered_hosts.iter().for_each(|host| log::warn!("{}", tls.uncovered_host_message(host)));
+        tls.state().uncovered_hosts.iter().for_each(|host| log::warn!("{}", tls.uncovered_host_error(host)));
         Ok(tls)
     }
 
     /// Creates a client's TLS configuration, with a certificate issued from the cluster `secret`.
     #[doc(hidden)]
-    pub fn issue(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> Result<Tls, String> {
+    pub fn issue(secret: PathBuf, issuer: Box<dyn IssueCertificate>) -> Result<Tls, TlsError> {
         Tls::with_hosts(CertificateSource::secret(secret, issuer), true, None)
     }
 
@@ -160,7 +179,7 @@ impl Tls {
         secret: PathBuf,
         issuer: Box<dyn IssueCertificate>,
         clients_need_certificate: bool,
-    ) -> Result<Tls, String> {
+    ) -> Result<Tls, TlsError> {
         Tls::with_hosts(CertificateSource::secret(secret, issuer), clients_need_certificate, Some(Arc::default()))
     }
 
@@ -168,7 +187,7 @@ impl Tls {
         source: CertificateSource,
         clients_need_certificate: bool,
         hosts: Option<Arc<[String]>>,
-    ) -> Result<Tls, String> {
+    ) -> Result<Tls, TlsError> {
         let current = TlsState::read(&source, clients_need_certificate, hosts.as_deref())?;
         let state = Arc::new(RwLock::new(current));
         Ok(Tls { source: Arc::new(source), clients_need_certificate, accepts_self_signed: false, hosts, state })
@@ -222,17 +241,17 @@ impl Tls {
         }
     }
 
-    fn reload(&self) -> Result<TlsState, String> {
+    fn reload(&self) -> Result<TlsState, TlsError> {
         let mut new = TlsState::read(&self.source, self.clients_need_certificate, self.hosts.as_deref())?;
         if self.accepts_self_signed {
             new.accept_self_signed();
         }
         let newly_uncovered = new.uncovered_hosts.iter().find(|host| !self.state().uncovered_hosts.contains(host));
-        newly_uncovered.map(|host| self.uncovered_host_message(host)).map_or(Ok(new), Err)
+        newly_uncovered.map(|host| self.uncovered_host_error(host)).map_or(Ok(new), Err)
     }
 
-    /// Returns the message for a certificate that does not cover `host`.
-    fn uncovered_host_message(&self, host: &str) -> String {
+    /// Returns the error for a certificate that does not cover `host`.
+    fn uncovered_host_error(&self, host: &str) -> TlsError {
         with_path(
             self.source.paths().0,
             format!("the certificate does not name {host}, so nodes that dial this node there refuse it"),
@@ -299,7 +318,7 @@ impl CertificateSource {
     }
 
     /// Reads or issues this process's certificate chain and private key. Returns `None` if it has no certificate.
-    fn own_certificate(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, String> {
+    fn own_certificate(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, TlsError> {
         if let Some(issuer) = &self.issuer {
             let (certificate, key) = issuer.issue(&self.files.ca)?;
             return Ok(Some((vec![certificate], key)));
@@ -330,7 +349,7 @@ impl TlsState {
         source: &CertificateSource,
         clients_need_certificate: bool,
         hosts: Option<&[String]>,
-    ) -> Result<TlsState, String> {
+    ) -> Result<TlsState, TlsError> {
         let files = &source.files;
         let file_stamps = stat_files(files);
         let read_at = SystemTime::now();
@@ -412,7 +431,7 @@ fn without_resumption(mut config: ClientConfig) -> Arc<ClientConfig> {
 impl TlsFiles {
     /// Returns the certificates in the `ca` file as PEM, omitting any keys and tokens in that file.
     #[doc(hidden)]
-    pub fn ca_pem(&self) -> Result<String, String> {
+    pub fn ca_pem(&self) -> Result<String, TlsError> {
         let sections = certificates(&self.ca)?.into_iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec()));
         Ok(pem::encode_many_config(
             &Vec::from_iter(sections),
@@ -423,7 +442,7 @@ impl TlsFiles {
 
 impl Authorities {
     /// Reads the CA certificates from a PEM file. An error includes the path.
-    pub fn read(path: &Path) -> Result<Authorities, String> {
+    pub fn read(path: &Path) -> Result<Authorities, TlsError> {
         Authorities::new(certificates(path)?).map_err(|reason| with_path(path, reason))
     }
 }

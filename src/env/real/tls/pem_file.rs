@@ -13,11 +13,13 @@ use rustls::pki_types::{
     pem::{self, PemObject},
 };
 
+use super::TlsError;
+
 /// The maximum size of a PEM file in bytes. A system's bundle of all public CAs is below one megabyte.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Reads a PEM file and strips byte order marks, which would keep the parser from recognizing the following line.
-pub fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
+pub fn read_pem(path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     if read.map_err(|error| describe_read_error(path, &error))? as u64 > FILE_BYTES_MAX {
@@ -27,7 +29,7 @@ pub fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
 }
 
 /// Formats a read error, with a hint for the two mistakes that are common when mounting a file into a container.
-fn describe_read_error(path: &Path, error: &io::Error) -> String {
+fn describe_read_error(path: &Path, error: &io::Error) -> TlsError {
     let hint = match (error.kind(), fs::metadata(path)) {
         (io::ErrorKind::IsADirectory, _) => {
             ". Docker creates a directory if the file that it is told to mount does not exist".into()
@@ -49,14 +51,14 @@ fn describe_read_error(path: &Path, error: &io::Error) -> String {
     with_path(path, format!("{error}{hint}"))
 }
 
-pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     match CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<Vec<_>, _>>() {
         Ok(found) if found.is_empty() => Err(with_path(path, "there is no certificate in it in PEM format")),
         read => read.map_err(|error| malformed(path, error)),
     }
 }
 
-pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
+pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(&read_pem(path)?).map_err(|error| match error {
         pem::Error::NoItemsFound => {
             with_path(path, "there is no private key in it in PEM format and without a password")
@@ -65,7 +67,7 @@ pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String>
     })
 }
 
-fn malformed(path: &Path, error: pem::Error) -> String {
+fn malformed(path: &Path, error: pem::Error) -> TlsError {
     match error {
         pem::Error::MissingSectionEnd { .. } => with_path(path, "the file is truncated: an END line is missing"),
         pem::Error::IllegalSectionStart { .. } => with_path(path, "it has a BEGIN line that is not valid PEM"),
@@ -73,6 +75,6 @@ fn malformed(path: &Path, error: pem::Error) -> String {
     }
 }
 
-pub(super) fn with_path(path: &Path, error: impl fmt::Display) -> String {
-    format!("{}: {error}", path.display())
+pub(super) fn with_path(path: &Path, error: impl fmt::Display) -> TlsError {
+    TlsError(format!("{}: {error}", path.display()))
 }

@@ -19,7 +19,7 @@ use crate::{
     batch::{CommandBatch, CommandError},
     empty_key,
     name::CommandName,
-    parse::{integer_argument, to_keyword},
+    parse::{InvalidCommand, integer_argument, to_keyword},
     resp::Reply,
 };
 
@@ -129,7 +129,7 @@ impl Scripts {
         name: CommandName,
         args: &[Bytes],
         batch: &CommandBatch,
-    ) -> Result<Result<ScriptCall, String>, CommandError> {
+    ) -> Result<Result<ScriptCall, InvalidCommand>, CommandError> {
         let (keys, rest) = match split_keys(&args[1], &args[2..]) {
             Ok(split) => split,
             Err(reason) => return Ok(Err(reason)),
@@ -138,7 +138,7 @@ impl Scripts {
             CommandName::Eval | CommandName::EvalRo => {
                 self.load(&args[0], false, batch).await?.map(|sha| (sha, args[0].clone()))
             }
-            _ => self.find(&args[0]).ok_or_else(|| "NOSCRIPT No matching script. Please use EVAL.".to_owned()),
+            _ => self.find(&args[0]).ok_or_else(|| "NOSCRIPT No matching script. Please use EVAL.".into()),
         };
         let may_write = matches!(name, CommandName::Eval | CommandName::EvalSha);
         Ok(found.map(|(sha, source)| ScriptCall {
@@ -157,7 +157,7 @@ impl Scripts {
     pub async fn command(&self, args: &[Bytes], batch: &CommandBatch) -> Result<Reply, CommandError> {
         let is_mode = |mode: &Bytes| matches!(&to_keyword(mode)[..], "SYNC" | "ASYNC");
         Ok(match (&to_keyword(&args[0])[..], &args[1..]) {
-            ("LOAD", [source]) => self.load(source, true, batch).await?.map_or_else(Reply::Error, Reply::text),
+            ("LOAD", [source]) => self.load(source, true, batch).await?.map_or_else(Reply::from, Reply::text),
             ("EXISTS", shas) => {
                 Reply::List(shas.iter().map(|sha| Reply::Number(self.find(sha).is_some().into())).collect())
             }
@@ -183,9 +183,10 @@ impl Scripts {
         source: &Bytes,
         is_used_by_hash: bool,
         batch: &CommandBatch,
-    ) -> Result<Result<String, String>, CommandError> {
+    ) -> Result<Result<String, InvalidCommand>, CommandError> {
         if source.len() > SOURCE_BYTES_MAX {
-            return Ok(Err(format!("ERR script: {} bytes; the maximum is {SOURCE_BYTES_MAX}", source.len())));
+            let text = format!("ERR script: {} bytes; the maximum is {SOURCE_BYTES_MAX}", source.len());
+            return Ok(Err(InvalidCommand::Other(text)));
         }
         let sha = sha1_hex(source);
         // Compare the sources too, since SHA-1 hashes can collide. The script that was cached first keeps the hash.
@@ -237,7 +238,7 @@ impl ScriptCache {
 }
 
 /// Splits the arguments of a script into its `count` keys and the remaining arguments.
-fn split_keys<'a>(count: &Bytes, args: &'a [Bytes]) -> Result<(&'a [Bytes], &'a [Bytes]), String> {
+fn split_keys<'a>(count: &Bytes, args: &'a [Bytes]) -> Result<(&'a [Bytes], &'a [Bytes]), InvalidCommand> {
     let count = usize::try_from(integer_argument(count)?).map_err(|_| "ERR Number of keys can't be negative")?;
     args.split_at_checked(count).ok_or_else(|| "ERR Number of keys can't be greater than number of args".into())
 }

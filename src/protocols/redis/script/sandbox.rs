@@ -22,7 +22,7 @@ use crate::{
     empty_key,
     name::CommandName,
     other_types::unsupported_type_hint,
-    parse::{Command, NO_DATABASE_ERROR, parse, printable_prefix},
+    parse::{Command, InvalidCommand, check_database, parse, printable_prefix},
     resp::Reply,
     server,
 };
@@ -46,11 +46,12 @@ pub struct Script {
 }
 
 /// Checks that `source` compiles. The error is the message for the client.
-pub(super) fn compile(source: &[u8], budget: &ScriptBudget) -> Result<(), String> {
+pub(super) fn compile(source: &[u8], budget: &ScriptBudget) -> Result<(), InvalidCommand> {
     let compiled = new_state(StdLib::NONE, budget).and_then(|lua| load_function(&lua, source).map(drop));
     compiled.map_err(|error| {
         let reason = if let mlua::Error::SyntaxError { message, .. } = error { message } else { error.to_string() };
-        format!("ERR Error compiling script (new function): {}", printable_prefix(reason.as_bytes(), QUOTED_BYTES_MAX))
+        let reason = printable_prefix(reason.as_bytes(), QUOTED_BYTES_MAX);
+        InvalidCommand::Other(format!("ERR Error compiling script (new function): {reason}"))
     })
 }
 
@@ -65,6 +66,15 @@ pub fn run(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) -> 
     result.map_err(|reason| {
         Error::invalid(format!("nothing is done: {}", printable_prefix(reason.as_bytes(), 2 * QUOTED_BYTES_MAX)))
     })
+}
+
+/// Returns whether `command` is a `SELECT` or a `COPY` that names a database other than 0.
+fn names_other_database(command: &Command) -> bool {
+    match command {
+        Command::Invalid(reason) => *reason == InvalidCommand::NoDatabase,
+        Command::Other(CommandName::Select, args) => check_database(&args[0]) == Err(InvalidCommand::NoDatabase),
+        _ => false,
+    }
 }
 
 fn new_state(libraries: StdLib, budget: &ScriptBudget) -> mlua::Result<Lua> {
@@ -240,9 +250,12 @@ impl CommandRunner<'_> {
     fn run(&mut self, words: &Table, must_be_known: bool) -> mlua::Result<Reply> {
         let request = self.build_request(words)?;
         let error = |reason: &str| Ok(Reply::Error(reason.into()));
-        let reply = match parse(&request, self.draft.clock.unix_millis) {
+        match parse(&request, self.draft.clock.unix_millis) {
             Ok(Command::OnKeys(_, command)) => self.run_key_command(&command),
-            Ok(Command::Invalid(reason)) => error(&reason),
+            Ok(command) if must_be_known && names_other_database(&command) => {
+                Err(self.budget.abort("the script uses a database other than 0".into()))
+            }
+            Ok(Command::Invalid(reason)) => Ok(reason.into()),
             Ok(Command::Other(name, args)) => {
                 match server::stateless_reply(name, &args, Duration::from_millis(self.draft.clock.unix_millis)) {
                     Some(reply) => Ok(reply),
@@ -256,11 +269,7 @@ impl CommandRunner<'_> {
                 }
             }
             Err(_) => error("ERR Wrong number of args calling Redis command from script"),
-        }?;
-        if must_be_known && matches!(&reply, Reply::Error(reason) if reason == NO_DATABASE_ERROR) {
-            return Err(self.budget.abort("the script uses a database other than 0".into()));
         }
-        Ok(reply)
     }
 
     fn build_request(&self, words: &Table) -> mlua::Result<Vec<Bytes>> {
