@@ -6,6 +6,7 @@ use std::time::Duration;
 use toml::Value;
 
 use super::{
+    error::InvalidValue,
     keys::{ClusterSettings, Fallback, KeyInfo},
     kind::{Kind, Setting},
     units::TB,
@@ -145,31 +146,31 @@ impl ClusterSettings {
 
     /// Changes one setting. `key` may omit its section, and `text` may omit its quotes. On failure nothing changes, and
     /// the error describes the valid values.
-    pub fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
+    pub fn set(&mut self, key: &str, text: &str) -> Result<(), InvalidValue> {
         let bytes = key.len().max(text.len());
         if bytes > TEXT_BYTES_MAX {
-            return Err(format!("the key or value has {bytes} bytes, but must have at most {TEXT_BYTES_MAX}"));
+            return Err(InvalidValue(format!("the key or value has {bytes} bytes, but must have at most {TEXT_BYTES_MAX}")));
         }
         let mut changed = self.clone();
         let found = changed.fields().into_iter().find(|(path, _)| *path == key || key_info(path).name() == key);
-        let Some((path, field)) = found else { return Err(unknown_setting_error(key, self)) };
+        let Some((path, field)) = found else { return Err(InvalidValue(unknown_setting_error(key, self))) };
         let info = key_info(path);
         let setting = read(info.kind, text);
-        field.set(setting.ok_or_else(|| format!("{} = {text}: expected {}", info.name(), info.kind))?);
-        changed.check().map_err(|(key, value, valid)| format!("{key} would be {value}: expected {valid}"))?;
+        field.set(setting.ok_or_else(|| InvalidValue(format!("{} = {text}: expected {}", info.name(), info.kind)))?);
+        changed.check().map_err(|(key, value, valid)| InvalidValue(format!("{key} would be {value}: expected {valid}")))?;
         *self = changed;
         Ok(())
     }
 
     /// Normalizes the value `text` of `key` for a raft proposal. Each Prophet member parses the value independently, so
     /// it must be in a form that all builds read identically. An ambiguous value is rejected.
-    pub fn normalize_for_proposal(&self, key: &str, text: &str) -> Result<String, String> {
+    pub fn normalize_for_proposal(&self, key: &str, text: &str) -> Result<String, InvalidValue> {
         let info = self.paths().map(key_info).find(|info| info.path == key || info.name() == key);
         let Some(kind @ (Kind::Duration(..) | Kind::Size(..))) = info.map(|info| info.kind) else {
             return Ok(text.to_owned());
         };
         let written = read(kind, text).map_or_else(|| text.to_owned(), |setting| kind.write(&setting));
-        kind.ambiguity(text).map_or(Ok(written), |reason| Err(format!("{key} = {text}: {reason}")))
+        kind.ambiguity(text).map_or(Ok(written), |reason| Err(InvalidValue(format!("{key} = {text}: {reason}"))))
     }
 
     /// Returns a store's effective heartbeat interval. This is the `configured` one, shortened if necessary so that
@@ -281,6 +282,7 @@ mod tests {
             settings()
                 .normalize_for_proposal("max-peer-down-time", "\"1M\"")
                 .unwrap_err()
+                .0
                 .contains("minutes or months")
         );
     }
@@ -303,11 +305,11 @@ mod tests {
             ),
         ] {
             let mut settings = settings();
-            let output = settings.set(key, value).unwrap_err();
+            let InvalidValue(output) = settings.set(key, value).unwrap_err();
             assert!(output.contains(expected_error), "{key} = {value}: {output}");
             assert_eq!(settings, Config::default().cluster);
         }
         let long = format!("[{:?}]", "z".repeat(TEXT_BYTES_MAX));
-        assert!(settings().set("location-labels", &long).unwrap_err().contains("must have at most 1024"));
+        assert!(settings().set("location-labels", &long).unwrap_err().0.contains("must have at most 1024"));
     }
 }

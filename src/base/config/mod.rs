@@ -35,7 +35,7 @@ use std::path::Path;
 
 pub use cluster::{HEARTBEATS_IN_DOWN_TIME, SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN, SettingInfo, ZONE_LABEL, has_zone};
 pub use default_toml::default_toml;
-pub use error::{ConfigError, OverruledSetting, Warning, toml_error};
+pub use error::{ConfigError, InvalidValue, OverruledSetting, Warning, toml_error};
 pub use host::IMAGE_DATA_DIR;
 pub use keys::*;
 pub use kind::Kind;

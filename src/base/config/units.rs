@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use super::error::InvalidValue;
+
 /// A kilobyte has 1,024 bytes.
 pub(super) const KB: u64 = 1024;
 /// A megabyte.
@@ -104,10 +106,10 @@ pub(super) fn has_capital_m(text: &str) -> bool {
 
 /// Parses a duration from user input, such as `15s`, `15S` or `1h 30m`. The ambiguous unit `M` is rejected, and the
 /// error explains what is wrong.
-pub fn parse_user_duration(text: &str) -> Result<Duration, String> {
+pub fn parse_user_duration(text: &str) -> Result<Duration, InvalidValue> {
     let reason = if has_capital_m(text) { MONTH_OR_MINUTE } else { "each number needs a unit: ms, s, m, h or d" };
     let duration = parse_duration(text).filter(|_| !has_capital_m(text));
-    duration.ok_or_else(|| format!("{text:?} is not a duration such as \"12s 500ms\": {reason}"))
+    duration.ok_or_else(|| InvalidValue(format!("{text:?} is not a duration such as \"12s 500ms\": {reason}")))
 }
 
 /// Parses a stored duration. Unlike [`parse_user_duration`], this accepts `M` as months, since a setting in Prophet's
@@ -194,7 +196,7 @@ mod tests {
         }
         assert_eq!(["1M", "1H30M"].map(parse_duration), [parse_duration("1month"), None]);
         assert!(
-            ["1M", "1h 30 M"].map(parse_user_duration).iter().all(|read| read.as_ref().unwrap_err().contains("months"))
+            ["1M", "1h 30 M"].map(parse_user_duration).iter().all(|read| read.as_ref().unwrap_err().0.contains("months"))
         );
     }
 

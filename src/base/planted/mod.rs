@@ -23,6 +23,11 @@ mod switch;
 
 pub use self::{bugs::Bug, switch::*};
 
+/// The environment variable `MATRIXKV_PLANT` holds this name, which no bug has.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("MATRIXKV_PLANT: there is no bug {0:?}")]
+pub struct PlantError(pub String);
+
 /// Whether this build can plant bugs.
 pub const CAN_PLANT: bool = cfg!(feature = "planted");
 
@@ -61,7 +66,7 @@ mod switch {
     }
 
     /// Does nothing, since this build lacks the feature `planted`.
-    pub fn plant_from_environment() -> Result<(), String> {
+    pub fn plant_from_environment() -> Result<(), super::PlantError> {
         Ok(())
     }
 }

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::Bug;
+use super::{Bug, PlantError};
 
 thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });
 
@@ -43,10 +43,9 @@ pub fn plant(bug: Option<Bug>) {
 
 /// Plants the bug that the environment variable `MATRIXKV_PLANT` specifies, on all threads. Used by real nodes.
 #[allow(clippy::disallowed_methods, reason = "the edge of the process, before a node runs")]
-pub fn plant_from_environment() -> Result<(), String> {
+pub fn plant_from_environment() -> Result<(), PlantError> {
     let Ok(name) = std::env::var("MATRIXKV_PLANT") else { return Ok(()) };
-    let found = Bug::ALL.iter().find(|bug| bug.name() == name);
-    let bug = found.ok_or_else(|| format!("MATRIXKV_PLANT: there is no bug {name:?}"))?;
+    let bug = Bug::ALL.iter().find(|bug| bug.name() == name).ok_or(PlantError(name))?;
     PROCESS_BUG.get_or_init(|| *bug);
     IS_ANY_PLANTED.store(true, Ordering::Relaxed);
     Ok(())

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 use super::ReleasedEncoding;
 use crate::{
     tagged::Tagged,
-    types::{Grant, OldToken, Rights, Role, User, UserEdit},
+    types::{Grant, OldToken, Rights, Role, User, UserEdit, UserEditError},
 };
 
 const MARKER_PREFIX: &[u8] = b"\xff";
@@ -36,7 +36,7 @@ fn decode_old_token(rest: &[u8]) -> Option<OldToken> {
 impl User {
     /// Returns this user with `edit` applied, or the reason why the edit is rejected.
     #[doc(hidden)]
-    pub fn apply_edit(self, edit: UserEdit) -> Result<User, String> {
+    pub fn apply_edit(self, edit: UserEdit) -> Result<User, UserEditError> {
         // Keep the order of grants that a Prophet member with an older build produces, since all members must write the
         // same row: new grants are appended, and a rotation re-appends all old tokens.
         let mut grants = self.released_grants();

@@ -38,5 +38,5 @@ pub use trace_event::{
 };
 pub use user::{Grant, OldToken, Role, User};
 #[doc(hidden)]
-pub use user_edit::{Rights, UserEdit};
+pub use user_edit::{Rights, UserEdit, UserEditError};
 pub use version::{ClusterVersion, FULL_STOP_ADVICE, UnsupportedVersion};

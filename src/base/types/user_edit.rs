@@ -39,10 +39,31 @@ pub struct Rights {
     pub may_back_up: bool,
 }
 
+/// The reason why a [`UserEdit`] cannot be applied.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UserEditError {
+    /// A rotation would leave the user with this name too many old tokens.
+    #[error(
+        "{0} has {OLD_TOKENS_MAX} old tokens that are still valid; wait until one expires, or revoke all with --keep-old 0"
+    )]
+    TooManyOldTokens(String),
+    /// The user does not have a permission that is to be revoked.
+    #[error("{user} was not given {right}; `matrixkv ctl user list` shows its rights")]
+    MissingRight {
+        /// The user's name.
+        user: String,
+        /// The permission, written as an option of `matrixkv ctl user`.
+        right: String,
+    },
+    /// The role to be revoked is [`Role::Client`], which every user has.
+    #[error("the role client cannot be revoked; use `user remove` to remove all access")]
+    RevokesClientRole,
+}
+
 impl User {
     /// Applies `edit` to the user's fields. Use [`Self::apply_edit`] to also preserve their order in the released row
     /// format.
-    pub(crate) fn with_edit(mut self, edit: UserEdit) -> Result<User, String> {
+    pub(crate) fn with_edit(mut self, edit: UserEdit) -> Result<User, UserEditError> {
         match edit {
             UserEdit::Rotate { token_hash, now, keep_old } => self.rotate(token_hash, now, keep_old)?,
             UserEdit::Grant(rights) => self.grant(rights),
@@ -51,7 +72,7 @@ impl User {
         Ok(self)
     }
 
-    fn rotate(&mut self, token_hash: [u8; 32], now: Duration, keep_old: Duration) -> Result<(), String> {
+    fn rotate(&mut self, token_hash: [u8; 32], now: Duration, keep_old: Duration) -> Result<(), UserEditError> {
         let latest_expiry = now.saturating_add(keep_old);
         let replaced = OldToken { hash: self.token_hash, expires_at: latest_expiry };
         let mut kept = Vec::new();
@@ -67,10 +88,7 @@ impl User {
             }
         }
         if kept.len() > OLD_TOKENS_MAX {
-            return Err(format!(
-                "{} has {OLD_TOKENS_MAX} old tokens that are still valid; wait until one expires, or revoke all with --keep-old 0",
-                self.name
-            ));
+            return Err(UserEditError::TooManyOldTokens(self.name.clone()));
         }
         self.old_tokens = kept;
         self.token_hash = token_hash;
@@ -87,12 +105,10 @@ impl User {
         }
     }
 
-    fn revoke(&mut self, Rights { role, grants, may_back_up }: &Rights) -> Result<(), String> {
+    fn revoke(&mut self, Rights { role, grants, may_back_up }: &Rights) -> Result<(), UserEditError> {
         // Fail if the user lacks a permission to be revoked. Otherwise a typo would look like success, while the user
         // keeps the permission that was meant.
-        let lacks = |right: &str| {
-            Err(format!("{} was not given {right}; `matrixkv ctl user list` shows its rights", self.name))
-        };
+        let lacks = |right: &str| Err(UserEditError::MissingRight { user: self.name.clone(), right: right.into() });
         if let Some(grant) = grants.iter().find(|grant| !self.grants.contains(grant)) {
             let option = if grant.may_write { "--write" } else { "--read" };
             return lacks(&format!("{option} {:.100?}", String::from_utf8_lossy(&grant.prefix)));
@@ -101,7 +117,7 @@ impl User {
             return lacks("--backup");
         }
         match role {
-            Some(Role::Client) => return Err("the role client cannot be revoked; use `user remove` to remove all access".into()),
+            Some(Role::Client) => return Err(UserEditError::RevokesClientRole),
             Some(role) if *role > self.role => return lacks(&format!("--role {role:?}").to_lowercase()),
             Some(_) => self.role = Role::Client,
             None => {}
@@ -124,7 +140,7 @@ mod tests {
         User::new("shop".into(), [0; 32], Role::Client, vec![prefix("a/", true)])
     }
 
-    fn rotated(user: User, token: u8, now: u64, keep_old: u64) -> Result<User, String> {
+    fn rotated(user: User, token: u8, now: u64, keep_old: u64) -> Result<User, UserEditError> {
         let [now, keep_old] = [now, keep_old].map(Duration::from_secs);
         user.apply_edit(UserEdit::Rotate { token_hash: [token; 32], now, keep_old })
     }

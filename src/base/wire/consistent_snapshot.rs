@@ -38,12 +38,17 @@ impl fmt::Display for ConsistentSnapshotId {
     }
 }
 
-impl FromStr for ConsistentSnapshotId {
-    type Err = String;
+/// The error for text that is not a [`ConsistentSnapshotId`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the id of a cut must have 16 hexadecimal digits")]
+pub struct InvalidSnapshotId;
 
-    fn from_str(text: &str) -> Result<ConsistentSnapshotId, String> {
+impl FromStr for ConsistentSnapshotId {
+    type Err = InvalidSnapshotId;
+
+    fn from_str(text: &str) -> Result<ConsistentSnapshotId, InvalidSnapshotId> {
         let id = u64::from_str_radix(text, 16).ok().map(ConsistentSnapshotId).filter(|id| id.to_string() == text);
-        id.ok_or_else(|| "the id of a cut must have 16 hexadecimal digits".into())
+        id.ok_or(InvalidSnapshotId)
     }
 }
 

@@ -6,6 +6,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::{OpError, Program};
+
 /// A change to a key's value, which may depend on the old value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Edit {
@@ -41,23 +43,21 @@ impl Edit {
 
     /// Applies the edit to `old`, and returns the new value and the numeric result for the response. Fails if an append
     /// exceeds `bytes_max`, or if an addition overflows or `old` is not an integer.
-    pub fn apply(self, old: Option<&Bytes>, bytes_max: u64) -> Result<(Option<Bytes>, i64), String> {
+    pub fn apply(self, old: Option<&Bytes>, bytes_max: u64) -> Result<(Option<Bytes>, i64), OpError> {
         match self {
             Edit::Keep => Ok((old.cloned(), 0)),
             Edit::Put(value) => Ok((Some(value), 0)),
             Edit::Remove => Ok((None, 0)),
             Edit::Append(tail) => {
                 let value = [old.map_or(&[][..], |old| old), &tail].concat();
-                if value.len() as u64 > bytes_max {
-                    return Err(format!("value: {} bytes; 0 to {bytes_max} are valid", value.len()));
-                }
+                Program::check_value(value.len(), usize::try_from(bytes_max).unwrap_or(usize::MAX))?;
                 let length = value.len() as i64;
                 Ok((Some(value.into()), length))
             }
             Edit::Add(by) => {
                 let old = old.map_or(Some(0), |old| parse_integer(old));
-                let old = old.ok_or("value is not an integer or out of range")?;
-                let sum = old.checked_add(by).ok_or("increment or decrement would overflow")?;
+                let old = old.ok_or(OpError::NotAnInteger)?;
+                let sum = old.checked_add(by).ok_or(OpError::Overflow)?;
                 Ok((Some(sum.to_string().into()), sum))
             }
         }
@@ -74,7 +74,7 @@ pub fn parse_integer(digits: &[u8]) -> Option<i64> {
 mod tests {
     use super::*;
 
-    fn result(edit: Edit, old: &'static [u8]) -> Result<(Option<Bytes>, i64), String> {
+    fn result(edit: Edit, old: &'static [u8]) -> Result<(Option<Bytes>, i64), OpError> {
         edit.apply(Some(&Bytes::from_static(old)), 8)
     }
 
@@ -83,9 +83,9 @@ mod tests {
         assert_eq!(Edit::Add(-7).apply(None, 8), Ok((Some("-7".into()), -7)));
         assert_eq!(result(Edit::Add(2), b"40"), Ok((Some("42".into()), 42)));
         for other in [&b""[..], b"+1", b"01", b"-0", b" 1", b"1.0", b"9223372036854775808", b"\xff"] {
-            assert!(result(Edit::Add(1), other).unwrap_err().contains("not an integer"), "{other:?}");
+            assert_eq!(result(Edit::Add(1), other), Err(OpError::NotAnInteger), "{other:?}");
         }
-        assert!(result(Edit::Add(1), b"9223372036854775807").unwrap_err().contains("overflow"));
+        assert_eq!(result(Edit::Add(1), b"9223372036854775807"), Err(OpError::Overflow));
     }
 
     #[test]
@@ -93,6 +93,6 @@ mod tests {
         let tail = || Edit::Append(Bytes::from_static(b"abc"));
         assert_eq!(tail().apply(None, 8), Ok((Some("abc".into()), 3)));
         assert_eq!(result(tail(), b"12345"), Ok((Some("12345abc".into()), 8)));
-        assert!(result(tail(), b"123456").unwrap_err().contains("9 bytes"));
+        assert_eq!(result(tail(), b"123456"), Err(OpError::ValueSize { bytes: 9, max: 8 }));
     }
 }

@@ -23,6 +23,7 @@ mod health;
 mod health_report;
 mod key;
 mod nodes;
+mod op_error;
 mod program;
 mod prophet;
 mod range;
@@ -50,7 +51,7 @@ pub use condition::{NodeCondition, SlowCause, SlowStore};
 pub use confirm::{ConfirmStep, Confirmation};
 pub use consistent_snapshot::{
     ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
-    ConsistentSnapshotStep, ShardViewRevision, ShardViewTime, SharedSnapshot,
+    ConsistentSnapshotStep, InvalidSnapshotId, ShardViewRevision, ShardViewTime, SharedSnapshot,
 };
 pub use data::{DataReply, DataRequest, Exported, PinnedViewId, Op, OpResult, ScanDetail, TimedValue};
 pub use disk::{DiskReply, DiskReport, DiskRequest, Fullness, LockPage, RepairState, ReplicaHashes, Verification};
@@ -64,6 +65,7 @@ pub use key::{
     ConditionResult, Found, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteDetail, Written,
 };
 pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
+pub use op_error::OpError;
 pub use program::{Change, KEYS_MAX, KeyUse, LARGE_KEYS_MAX, Program, ProgramResult, Slot, Step, StepResult, Test};
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorInfo, OperatorOutcome,

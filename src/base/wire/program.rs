@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Edit, Found, Ttl, When, WriteId, encode, encoded_bytes, shared};
+use super::{Edit, Found, OpError, Ttl, When, WriteId, encode, encoded_bytes, shared};
 
 /// Maximum number of keys in a transaction, and in one request that reads, locks or releases keys.
 pub const KEYS_MAX: usize = 1024;
@@ -147,15 +147,15 @@ fn slot<'a>(slots: &'a mut [Slot], key: &Bytes) -> &'a mut Slot {
 }
 
 impl Program {
-    /// Returns an error if a transaction's key is empty or longer than `max` bytes.
-    pub fn check_key(key: &[u8], max: usize) -> Result<(), String> {
+    /// Returns an error if `key` is empty or longer than `max` bytes.
+    pub fn check_key(key: &[u8], max: usize) -> Result<(), OpError> {
         let bytes = key.len();
-        if (1..=max).contains(&bytes) { Ok(()) } else { Err(format!("key: {bytes} bytes; 1 to {max} are valid")) }
+        if (1..=max).contains(&bytes) { Ok(()) } else { Err(OpError::KeySize { bytes, max }) }
     }
 
     /// Returns an error if a value's size, `bytes`, exceeds `max`.
-    pub fn check_value(bytes: usize, max: usize) -> Result<(), String> {
-        if bytes > max { Err(format!("value: {bytes} bytes; 0 to {max} are valid")) } else { Ok(()) }
+    pub fn check_value(bytes: usize, max: usize) -> Result<(), OpError> {
+        if bytes > max { Err(OpError::ValueSize { bytes, max }) } else { Ok(()) }
     }
 
     pub(super) fn steps(&self) -> impl DoubleEndedIterator<Item = &Step> {
@@ -262,7 +262,7 @@ impl Program {
 
     /// Evaluates the program on `slots`, which must have one slot for each of [`Self::keys`]. After an error, the slots
     /// must be discarded.
-    pub fn evaluate(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<ProgramResult, String> {
+    pub fn evaluate(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<ProgramResult, OpError> {
         let conditions_held = self.conditions.iter().all(|(key, test)| test.holds(slot(slots, key).found.as_ref()));
         let steps = if conditions_held { &self.then } else { &self.otherwise };
         let mut results = Vec::with_capacity(steps.len());
@@ -271,12 +271,12 @@ impl Program {
         let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPY_FACTOR_MAX);
         for (index, step) in steps.iter().enumerate() {
             let result = step.run(slots, value_bytes_max);
-            results.push(result.map_err(|reason| format!("step {}: {reason}", index + 1))?);
+            results.push(result.map_err(|reason| OpError::Step { number: index + 1, reason: Box::new(reason) })?);
             if let Some(key) = step.copied_key() {
                 copied_bytes += slot(slots, key).found.as_ref().map_or(0, |found| found.value.len() as u64);
             }
             if copied_bytes > copied_bytes_max {
-                return Err(format!("the steps get, copy or extend more than {copied_bytes_max} bytes of values"));
+                return Err(OpError::CopyLimit(copied_bytes_max));
             }
         }
         Ok(ProgramResult { conditions_held, results: Some(results) })
@@ -301,7 +301,7 @@ impl Step {
         }
     }
 
-    fn run(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<StepResult, String> {
+    fn run(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<StepResult, OpError> {
         let (key, edit, ttl, is_copy) = match self {
             Step::Get(key) => return Ok(StepResult::Found(slot(slots, key).found.clone())),
             Step::Write(key, edit, ttl) => (key, edit.clone(), *ttl, false),
@@ -349,7 +349,7 @@ mod tests {
     fn evaluate(
         conditions: Vec<(Bytes, Test)>,
         then: Vec<Step>,
-    ) -> Result<(ProgramResult, BTreeMap<Bytes, Change>), String> {
+    ) -> Result<(ProgramResult, BTreeMap<Bytes, Change>), OpError> {
         let a = Some(Found { value: "1".into(), version: 3, millis_left: Some(5) });
         let mut slots =
             [("a", a), ("b", None)].map(|(key, found)| Slot { key: key.into(), found, next_version: 9, change: None });
@@ -403,9 +403,9 @@ mod tests {
     fn an_invalid_step_fails_the_program() {
         let put = |value: Bytes| write("b", Edit::Put(value), Ttl::Forever);
         let error = evaluate(Vec::new(), vec![put("x".into()), write("b", Edit::Add(1), Ttl::Keep)]).unwrap_err();
-        assert!(error.starts_with("step 2: value is not an integer"), "{error}");
+        assert_eq!(error.to_string(), "step 2: value is not an integer or out of range");
         let gets = std::iter::repeat_n(Step::Get("b".into()), 9);
         let error = evaluate(Vec::new(), [put(vec![0; 1 << 20].into())].into_iter().chain(gets).collect()).unwrap_err();
-        assert!(error.contains("more than 8388608 bytes"), "{error}");
+        assert_eq!(error, OpError::CopyLimit(8 << 20));
     }
 }

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::OpError;
 use crate::{
     tagged::Tagged,
     types::{ShardId, ShardRoute, StoreId},
@@ -141,6 +142,12 @@ impl Refusal {
             RefusalCause::StaleEpoch(routes) => routes,
             _ => &[],
         }
+    }
+}
+
+impl From<OpError> for Refusal {
+    fn from(error: OpError) -> Refusal {
+        Refusal::invalid(error.to_string())
     }
 }
 
