@@ -44,6 +44,7 @@ pub mod health;
 pub mod migrate;
 pub mod prophet;
 pub mod raft;
+mod rejection;
 pub mod restore;
 pub mod shard;
 pub mod store;
@@ -53,3 +54,4 @@ pub use matrixkv_base::{
     config, disk as env, invariant, log, planted, probe, read_trace, stored, tagged, tagged_fields, text, threshold,
     types, wire,
 };
+pub use rejection::Rejection;

@@ -7,6 +7,7 @@ use super::{
     survey::ClusterSurvey,
 };
 use crate::{
+    Rejection,
     env::ReadFault,
     types::{ClusterId, StoreId},
 };
@@ -149,7 +150,7 @@ pub enum Event {
     Surveyed(ClusterSurvey),
     /// [`Action::Verify`] has finished. Carries the stores that read all their data and have no corruption left, or the
     /// reason why a store failed.
-    Verified(Result<BTreeSet<StoreId>, String>),
+    Verified(Result<BTreeSet<StoreId>, Rejection>),
 }
 
 /// The node's local view of its data directory at the time of an event.

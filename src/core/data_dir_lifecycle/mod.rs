@@ -65,6 +65,7 @@ pub use self::{
     unquarantine::{PeerResponse, UnquarantineEvidence},
 };
 use crate::{
+    Rejection,
     env::ReadFault,
     log, planted,
     probe::probe,
@@ -275,7 +276,7 @@ impl DataDirLifecycle {
         &self,
         number: u32,
         evidence: &UnquarantineEvidence,
-    ) -> Result<FilePermit<UnquarantineFiles>, String> {
+    ) -> Result<FilePermit<UnquarantineFiles>, Rejection> {
         assert_eq!(
             self.state,
             DataDirState::Opening { failures: 0 },
@@ -283,7 +284,7 @@ impl DataDirLifecycle {
         );
         let rejection = evidence.reason_store_cannot_rejoin().or_else(|| evidence.reason_files_may_be_stale());
         planted!(ReuseQuarantinedFilesUnchecked, let rejection = None);
-        rejection.map_or(Ok(FilePermit(UnquarantineFiles { number })), Err)
+        rejection.map(Rejection).map_or(Ok(FilePermit(UnquarantineFiles { number })), Err)
     }
 
     fn on_open_failed(&mut self, failures: usize, fault: ReadFault, message: String, local: &DataDirStatus) -> Action {
@@ -476,7 +477,7 @@ impl DataDirLifecycle {
             }
             (phase, event) => unreachable!("unexpected event {event:?} in phase {phase:?}"),
         };
-        self.keep_files(now, cause, phase, reason)
+        self.keep_files(now, cause, phase, reason.0)
     }
 
     /// Keeps the files for now, because `reason` stopped the attempt to abandon them in `phase`.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::{
+    Rejection,
     health::{Diagnosis, REDUNDANT_VOTERS_MIN},
     types::{ClusterId, StoreId},
     wire::{DiskReport, Severity},
@@ -40,7 +41,7 @@ impl ClusterSurvey {
         let health = diagnosis.health();
         ClusterSurvey {
             cluster,
-            incomplete_reason: diagnosis.require_prophet().err().or(unreported),
+            incomplete_reason: diagnosis.require_prophet().err().map(|reason| reason.0).or(unreported),
             quorum_loss_reason,
             other_disks: diagnosis.disks().filter(|report| report.store != own).cloned().collect(),
             is_healthy: health.is_healthy(),
@@ -57,14 +58,14 @@ impl ClusterSurvey {
 
     /// Checks that all shards and Prophet keep a quorum without this node, and that no other store has corruption whose
     /// repair may need this node's data. The error explains why the node cannot be spared.
-    pub(super) fn can_spare_node(&self) -> Result<(), String> {
+    pub(super) fn can_spare_node(&self) -> Result<(), Rejection> {
         if let Some(reason) = self.incomplete_reason.as_ref().or(self.quorum_loss_reason.as_ref()) {
-            return Err(reason.clone());
+            return Err(Rejection(reason.clone()));
         }
         if let Some(other) =
             self.other_disks.iter().find(|other| other.is_quarantine_pending || other.corrupt_values > 0)
         {
-            return Err(format!("{} also has corrupt data, and must be repaired first", other.store));
+            return Err(Rejection(format!("{} also has corrupt data, and must be repaired first", other.store)));
         }
         // A store with a corrupt file cannot verify its rows, and each shard needs at least one verified replica.
         if self.other_disks.iter().filter(|other| other.corrupt_file.is_some()).count() + 1 >= REDUNDANT_VOTERS_MIN {
@@ -83,10 +84,10 @@ impl ClusterSurvey {
 
     /// Checks that every other store without a corrupt file is in `verified`, the stores that have read all their data.
     /// The verification skips stores that are down when it starts, and such a store may have returned since.
-    pub(super) fn ensure_all_verified(&self, verified: &BTreeSet<StoreId>) -> Result<(), String> {
+    pub(super) fn ensure_all_verified(&self, verified: &BTreeSet<StoreId>) -> Result<(), Rejection> {
         let mut healthy = self.other_disks.iter().filter(|other| other.corrupt_file.is_none());
         match healthy.find(|other| !verified.contains(&other.store)) {
-            Some(other) => Err(format!("{} has not read all its data", other.store)),
+            Some(other) => Err(Rejection(format!("{} has not read all its data", other.store))),
             None => Ok(()),
         }
     }

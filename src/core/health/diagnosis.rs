@@ -10,6 +10,7 @@ use super::{
     ShardCounts, UnavailableReason, format_list, shards::ObservedShard,
 };
 use crate::{
+    Rejection,
     config::ClusterSettings,
     planted,
     types::{KeyRange, ShardId, ShardRoute, StoreId, abbreviate_key},
@@ -219,8 +220,8 @@ impl Diagnosis {
     }
 
     /// Returns an error with the cause if Prophet's leader did not respond. The diagnosis may then be missing shards.
-    pub fn require_prophet(&self) -> Result<(), String> {
-        self.poll.prophet_error.as_ref().map_or(Ok(()), |reason| Err(format!("Prophet does not answer: {reason}")))
+    pub fn require_prophet(&self) -> Result<(), Rejection> {
+        self.poll.prophet_error.as_ref().map_or(Ok(()), |reason| Err(Rejection(format!("Prophet does not answer: {reason}"))))
     }
 
     /// Whether `ctl recover` has ever recreated a shard that had lost its quorum.

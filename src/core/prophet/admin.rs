@@ -6,6 +6,7 @@ use super::{
     scheduler,
 };
 use crate::{
+    Rejection,
     health::Responsiveness,
     planted,
     types::{DecisionKind, Peer, PeerRole, ShardId, StoreId},
@@ -72,7 +73,7 @@ impl Prophet {
                 }
                 self.propose_for_admin(ticket, &Command::SetStoreState { store, state })
             }
-            Err(reason) => Some(self.rejection_reply(request, reason)),
+            Err(Rejection(reason)) => Some(self.rejection_reply(request, reason)),
         }
     }
 
@@ -172,18 +173,18 @@ impl Prophet {
         }
     }
 
-    fn last_heartbeat(&self, shard: ShardId) -> Result<&ShardHeartbeat, String> {
+    fn last_heartbeat(&self, shard: ShardId) -> Result<&ShardHeartbeat, Rejection> {
         let known = self.meta().is_some_and(|meta| meta.shards().contains_key(&shard));
         match self.leader.view().shards.get(&shard) {
             Some(heartbeat) => Ok(heartbeat),
-            None if known => Err(format!("{shard} has no leader that Prophet knows of")),
-            None => Err(format!("there is no {shard}")),
+            None if known => Err(Rejection(format!("{shard} has no leader that Prophet knows of"))),
+            None => Err(Rejection(format!("there is no {shard}"))),
         }
     }
 
-    fn known_store_state(&self, store: StoreId) -> Result<StoreState, String> {
+    fn known_store_state(&self, store: StoreId) -> Result<StoreState, Rejection> {
         let info = self.meta().and_then(|meta| meta.stores().get(&store));
-        info.map(|info| info.state).ok_or_else(|| format!("there is no {store}"))
+        info.map(|info| info.state).ok_or_else(|| Rejection(format!("there is no {store}")))
     }
 
     /// Whether the shard has a voter on `store` that is unresponsive to Prophet or to the shard's leader.
@@ -201,12 +202,12 @@ impl Prophet {
         })
     }
 
-    fn transfer_leader(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, String> {
+    fn transfer_leader(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, Rejection> {
         self.known_store_state(store)?;
         let heartbeat = self.last_heartbeat(shard)?;
-        let peer = heartbeat.route.shard.peer_on(store).ok_or_else(|| format!("{shard} has no replica on {store}"))?;
+        let peer = heartbeat.route.shard.peer_on(store).ok_or_else(|| Rejection(format!("{shard} has no replica on {store}")))?;
         if peer.role != PeerRole::Voter {
-            return Err(format!("the replica of {shard} on {store} is a learner and cannot lead"));
+            return Err(Rejection(format!("the replica of {shard} on {store} is a learner and cannot lead")));
         }
         if heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica) {
             return Ok(None);
@@ -218,12 +219,12 @@ impl Prophet {
         self.start_operator(shard, draft).map(|()| None)
     }
 
-    fn add_replica(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, String> {
+    fn add_replica(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, Rejection> {
         self.known_store_state(store)?;
         let heartbeat = self.last_heartbeat(shard)?;
         let cluster = self.scheduling_view().ok_or("Prophet has no metadata yet")?;
         if let Some(reason) = cluster.placement_blocker(&heartbeat.route.shard, store) {
-            return Err(format!("{store} takes no replica of {shard}: {reason}"));
+            return Err(Rejection(format!("{store} takes no replica of {shard}: {reason}")));
         }
         let draft = OperatorDraft {
             add: Some(store),
@@ -232,13 +233,13 @@ impl Prophet {
         self.start_operator(shard, draft).map(|()| None)
     }
 
-    fn remove_replica(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, String> {
+    fn remove_replica(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, Rejection> {
         self.known_store_state(store)?;
         let heartbeat = self.last_heartbeat(shard)?;
         let known = &heartbeat.route.shard;
-        let peer = known.peer_on(store).ok_or_else(|| format!("{shard} has no replica on {store}"))?;
+        let peer = known.peer_on(store).ok_or_else(|| Rejection(format!("{shard} has no replica on {store}")))?;
         if peer.role == PeerRole::Voter && known.voters().count() == 1 {
-            return Err(format!("the replica on {store} is the last voter of {shard}"));
+            return Err(Rejection(format!("the replica on {store} is the last voter of {shard}")));
         }
         // Count lagging voters towards the quorum, so that a temporary lag does not fail the command. This is safe,
         // because the operator's removal step is held back until enough voters have caught up.
@@ -246,7 +247,7 @@ impl Prophet {
             .scheduling_view()
             .is_some_and(|cluster| cluster.keeps_quorum_without(heartbeat, peer, Liveness::Lagging))
         {
-            return Err(format!("without the replica on {store}, too few voters of {shard} are in service"));
+            return Err(Rejection(format!("without the replica on {store}, too few voters of {shard} are in service")));
         }
         let draft = OperatorDraft {
             remove: Some(peer.replica),
@@ -256,17 +257,17 @@ impl Prophet {
     }
 
     /// Checks that `store` can be drained: enough other usable stores must remain to hold every replica.
-    fn check_drain(&self, store: StoreId) -> Result<(), String> {
+    fn check_drain(&self, store: StoreId) -> Result<(), Rejection> {
         match self.known_store_state(store)? {
             StoreState::Draining => return Ok(()),
-            state @ (StoreState::Lost | StoreState::Removed) => return Err(format!("{store} is {}", state.name())),
+            state @ (StoreState::Lost | StoreState::Removed) => return Err(Rejection(format!("{store} is {}", state.name()))),
             StoreState::Up | StoreState::Down => {}
         }
         let cluster = self.scheduling_view().ok_or("Prophet has no metadata yet")?;
         let remaining = cluster.usable_stores().filter(|other| *other != store).count();
         let wanted = cluster.settings.max_replicas;
         if remaining < wanted {
-            return Err(format!("{remaining} stores would be left in use, and each shard wants {wanted} replicas"));
+            return Err(Rejection(format!("{remaining} stores would be left in use, and each shard wants {wanted} replicas")));
         }
         Ok(())
     }
@@ -283,14 +284,14 @@ impl Prophet {
         (usable < wanted && wanted <= in_use).then(|| format!("{} stores do not answer now", in_use - usable))
     }
 
-    fn check_undrain(&self, store: StoreId) -> Result<(), String> {
+    fn check_undrain(&self, store: StoreId) -> Result<(), Rejection> {
         match self.known_store_state(store)? {
             StoreState::Draining | StoreState::Up => Ok(()),
-            other => Err(format!("{store} is {}, not draining", other.name())),
+            other => Err(Rejection(format!("{store} is {}, not draining", other.name()))),
         }
     }
 
-    fn check_removal(&self, store: StoreId) -> Result<(), String> {
+    fn check_removal(&self, store: StoreId) -> Result<(), Rejection> {
         self.known_store_state(store)?;
         self.check_store_removal(store)
     }
@@ -307,16 +308,16 @@ impl Prophet {
     }
 
     /// Checks that `store` may be declared lost. A store that still sends heartbeats has its data, so it is rejected.
-    fn check_give_up(&self, store: StoreId) -> Result<(), String> {
+    fn check_give_up(&self, store: StoreId) -> Result<(), Rejection> {
         self.known_store_state(store)?;
         if !self.may_be_running(store) {
             return Ok(());
         }
         let name = self.store_name(store);
         let silence = self.leader.view().time_since_heartbeat(store, self.now);
-        Err(format!(
+        Err(Rejection(format!(
             "{name} sent a heartbeat {silence:.1?} ago: drain it if it lives, or wait until it counts as silent"
-        ))
+        )))
     }
 
     /// Explains why balancing does not move the shard's leader or replicas.
@@ -336,7 +337,7 @@ impl Prophet {
     }
 
     /// Explains the shard's current scheduling state to an administrator, one sentence per line.
-    pub(super) fn explain(&self, shard: ShardId) -> Result<Vec<String>, String> {
+    pub(super) fn explain(&self, shard: ShardId) -> Result<Vec<String>, Rejection> {
         let heartbeat = match self.last_heartbeat(shard) {
             Ok(heartbeat) => heartbeat,
             Err(reason) => {

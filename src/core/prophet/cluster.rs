@@ -8,6 +8,7 @@ use std::{
 
 use super::{ClusterView, locations::location, operator::OperatorKind, view::ReportedStore};
 use crate::{
+    Rejection,
     config::ClusterSettings,
     planted,
     types::{Instant, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
@@ -253,7 +254,7 @@ impl Cluster<'_> {
     /// Selects the best store for a new replica of `shard`, ignoring the replica `leaving`, or returns the reason why
     /// there is none. Also fails if a store with better isolation is only temporarily busy, so that the shard waits for
     /// it.
-    pub fn select_store(&self, shard: &Shard, leaving: Option<ReplicaId>) -> Result<StoreId, String> {
+    pub fn select_store(&self, shard: &Shard, leaving: Option<ReplicaId>) -> Result<StoreId, Rejection> {
         let remaining_stores = || shard.peers.iter().filter(|peer| Some(peer.replica) != leaving).map(|peer| peer.store);
         let mut eligible = Vec::new();
         let mut blocked = BTreeMap::new();
@@ -271,15 +272,15 @@ impl Cluster<'_> {
         let Some(((isolation, _), _, best)) =
             ranked.max_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1)).then(b.2.cmp(&a.2)))
         else {
-            return Err(format!(
+            return Err(Rejection(format!(
                 "no store takes a replica of {}: {}",
                 shard.id,
                 join_reasons(&blocked.into_values().collect())
-            ));
+            )));
         };
         let is_awaited = |store| self.isolation(store, remaining_stores()) > isolation && self.is_temporarily_busy(shard, store);
         match blocked.into_iter().find(|(store, _)| is_awaited(*store)) {
-            Some((store, reason)) => Err(format!("it waits for {store}, which keeps its replicas further apart: {reason}")),
+            Some((store, reason)) => Err(Rejection(format!("it waits for {store}, which keeps its replicas further apart: {reason}"))),
             None => Ok(best),
         }
     }

@@ -12,6 +12,7 @@ use super::{
     scheduler,
 };
 use crate::{
+    Rejection,
     log, planted,
     probe::probe,
     threshold::{Threshold, threshold},
@@ -138,7 +139,7 @@ impl Prophet {
             CheckResult::Blocked(reason) => Some(reason),
             CheckResult::NeedsOperator(draft) => match cluster.blocked_by_limit(draft.kind, &draft.reason) {
                 Some(reason) => Some(reason),
-                None => self.start_operator(shard, draft).err(),
+                None => self.start_operator(shard, draft).err().map(|reason| reason.0),
             },
         };
         match blocked {
@@ -178,9 +179,9 @@ impl Prophet {
 
     /// Starts an operator from `draft`. Fails if the shard has not reported, no replica id is available, or the draft
     /// has no steps.
-    pub(super) fn start_operator(&mut self, shard: ShardId, draft: OperatorDraft) -> Result<(), String> {
+    pub(super) fn start_operator(&mut self, shard: ShardId, draft: OperatorDraft) -> Result<(), Rejection> {
         let heartbeat =
-            self.leader.view().shards.get(&shard).ok_or_else(|| format!("{shard} has sent no heartbeat yet"))?;
+            self.leader.view().shards.get(&shard).ok_or_else(|| Rejection(format!("{shard} has sent no heartbeat yet")))?;
         let known = heartbeat.route.shard.clone();
         let size = heartbeat.size;
         let reason = draft.reason.clone();

@@ -9,6 +9,7 @@
 
 use super::{Prophet, cluster::Cluster};
 use crate::{
+    Rejection,
     planted,
     raft::keeps_live_majority,
     types::{KeyRange, Peer, PeerRole, Shard, StoreId},
@@ -85,31 +86,31 @@ impl Prophet {
 
     /// Rejects the removal of a store that may still have a replica, or whose node Prophet needs for its own quorum.
     /// Removal is permanent, and makes the store's node exit.
-    pub(super) fn check_store_removal(&self, store: StoreId) -> Result<(), String> {
+    pub(super) fn check_store_removal(&self, store: StoreId) -> Result<(), Rejection> {
         let meta = self.meta().ok_or("Prophet has no metadata yet")?;
         let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
         let replicas = known.max(self.leader.view().load(store).replicas);
         if replicas > 0 {
-            return Err(format!("{store} holds {replicas} replicas; drain it first"));
+            return Err(Rejection(format!("{store} holds {replicas} replicas; drain it first")));
         }
         planted!(RemoveNeededStore, return Ok(()));
         // A gap in the key space means that the new shard of a split has not reported yet. That shard may have a
         // replica on this store.
         let ranges = meta.shards().values().map(|shard| shard.range.clone()).collect();
         if !KeyRange::all().subtract(ranges).is_empty() {
-            return Err(format!("a new shard has not reported yet, and may have a replica on {store}"));
+            return Err(Rejection(format!("a new shard has not reported yet, and may have a replica on {store}")));
         }
         // Require a live leader for every shard, since only its heartbeats prove where the replicas are. The metadata
         // may lack a voter after a recovery of Prophet, or if an older build wrote it.
         if let Some(Shard { id, .. }) = meta.shards().values().find(|shard| !self.has_live_leader(shard)) {
-            return Err(format!("{id} has no leader that Prophet knows of, and may have a replica on {store}"));
+            return Err(Rejection(format!("{id} has no leader that Prophet knows of, and may have a replica on {store}")));
         }
         match meta.stores().get(&store).and_then(|info| meta.member_of(info.node)) {
-            Some(member) if !self.group.has_live_quorum_without(member.id) => Err(format!(
+            Some(member) if !self.group.has_live_quorum_without(member.id) => Err(Rejection(format!(
                 "the node of {store} would exit, and Prophet needs its member {0} for a majority: add members, or \
                  run `matrixkv ctl prophet remove {0}` first",
                 member.name
-            )),
+            ))),
             _ => Ok(()),
         }
     }

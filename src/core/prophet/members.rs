@@ -12,6 +12,7 @@ use super::{
     meta::{Command, build_too_old_error},
 };
 use crate::{
+    Rejection,
     planted,
     types::ReplicaId,
     wire::{JoinReply, JoinRequest, MemberInfo},
@@ -27,7 +28,7 @@ impl Prophet {
             Some(reply) => reply,
             None => match self.propose_member(ticket, request.member) {
                 Ok(()) => return,
-                Err(reason) => JoinReply::RetryLater(reason),
+                Err(Rejection(reason)) => JoinReply::RetryLater(reason),
             },
         };
         self.next_ready.send_before_commit.push(Send::JoinReply { ticket, reply });
@@ -82,7 +83,7 @@ impl Prophet {
         is_full.then(|| JoinReply::Refused(format!("Prophet has {MEMBERS_MAX} members, which is the maximum")))
     }
 
-    fn propose_member(&mut self, ticket: Ticket, member: MemberInfo) -> Result<(), String> {
+    fn propose_member(&mut self, ticket: Ticket, member: MemberInfo) -> Result<(), Rejection> {
         if self.leader.get().reserved_ids().is_empty() {
             self.refill_ids();
             return Err("Prophet is allocating ids".into());
@@ -91,7 +92,7 @@ impl Prophet {
         self.last_proposal_token += 1;
         self.group
             .propose(self.last_proposal_token, &Command::PutMember(member.clone()))
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| Rejection(error.to_string()))?;
         self.leader.get_mut().allocate_ids(1);
         self.pending.insert(self.last_proposal_token, PendingRequest::Join(ticket, member));
         Ok(())

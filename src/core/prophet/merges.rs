@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::{Command, PendingRequest, Prophet, cluster::Cluster};
 use crate::{
+    Rejection,
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
@@ -121,18 +122,18 @@ impl Prophet {
 
     /// Returns the heartbeats of `right`'s left neighbour and of `right`, or the reason why the two cannot be merged
     /// now.
-    fn merge_pair(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), String> {
+    fn merge_pair(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), Rejection> {
         let (meta, cluster) = self.meta().zip(self.scheduling_view()).ok_or("Prophet has not started")?;
         if !self.queried_shards().is_empty() {
             return Err("a recovery from lost stores is under way".into());
         }
         let left = meta.shard_before(&right.range.start).filter(|left| left.range.end == right.range.start);
-        let left = left.ok_or_else(|| format!("the shard before {} has not reported yet", right.id))?;
+        let left = left.ok_or_else(|| Rejection(format!("the shard before {} has not reported yet", right.id)))?;
         let [left, right] = [left, right].map(|known| {
             let heartbeat =
                 self.leader.view().shards.get(&known.id).filter(|heartbeat| heartbeat.route.shard.epoch == known.epoch);
-            let heartbeat = heartbeat.ok_or_else(|| format!("{} has not reported yet", known.id))?;
-            merge_blocker(&cluster, heartbeat).map_or(Ok(heartbeat), |reason| Err(format!("{}: {reason}", known.id)))
+            let heartbeat = heartbeat.ok_or_else(|| Rejection(format!("{} has not reported yet", known.id)))?;
+            merge_blocker(&cluster, heartbeat).map_or(Ok(heartbeat), |reason| Err(Rejection(format!("{}: {reason}", known.id))))
         });
         Ok((left?, right?))
     }
@@ -154,7 +155,7 @@ impl Prophet {
                 left.size + right.size
             )),
             Ok(_) => ProphetReply::Accepted,
-            Err(reason) => ProphetReply::RetryLater(reason),
+            Err(Rejection(reason)) => ProphetReply::RetryLater(reason),
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::{Command, MemberExit, Outcome, PendingRequest, Prophet, Reply, Send, Ticket};
 use crate::{
+    Rejection,
     probe::probe,
     types::{ClusterId, ReplicaId},
     wire::{JoinReply, MemberInfo, ProphetReply},
@@ -49,7 +50,7 @@ impl Prophet {
             )));
         }
         let reason = format!("removing {} from Prophet: an administrator asked for it", member.name);
-        self.propose_removal(Some(ticket), member, reason).err().map(ProphetReply::RetryLater)
+        self.propose_removal(Some(ticket), member, reason).err().map(|reason| ProphetReply::RetryLater(reason.0))
     }
 
     /// Handles a join request from a new data directory at `peer_address` that has the name of the member `known`.
@@ -70,7 +71,7 @@ impl Prophet {
         let reason = format!("removing {} from Prophet: it has returned with a new data directory", known.name);
         probe!(Membership, "a new data folder takes the place of a member of Prophet");
         let removed = self.propose_removal(None, known.clone(), reason);
-        JoinReply::RetryLater(removed.err().unwrap_or_else(|| "the old member with this name is being removed".into()))
+        JoinReply::RetryLater(removed.map_or_else(|reason| reason.0, |()| "the old member with this name is being removed".into()))
     }
 
     /// Handles a notice from another member that `replica` was removed. A leader ignores the notice, because a member
@@ -100,7 +101,7 @@ impl Prophet {
         });
     }
 
-    fn propose_removal(&mut self, ticket: Option<Ticket>, member: MemberInfo, reason: String) -> Result<(), String> {
+    fn propose_removal(&mut self, ticket: Option<Ticket>, member: MemberInfo, reason: String) -> Result<(), Rejection> {
         // Only a removal that an administrator requested has a sender to respond to, and only that removal is
         // permanent.
         let may_return = ticket.is_none();

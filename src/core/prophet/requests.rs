@@ -85,7 +85,7 @@ impl Prophet {
             }
             ProphetRequest::Explain(shard) => match self.explain(shard) {
                 Ok(lines) => ProphetReply::Explained(lines),
-                Err(reason) => self.unreported_reason(shard).map_or(ProphetReply::Refused(reason), ProphetReply::RetryLater),
+                Err(reason) => self.unreported_reason(shard).map_or(ProphetReply::Refused(reason.0), ProphetReply::RetryLater),
             },
             ProphetRequest::PutUser(user) => return self.put_user(ticket, user),
             ProphetRequest::RemoveUser(name) => return self.remove_user(ticket, name),

@@ -27,7 +27,7 @@ impl Prophet {
         let mut changed = settings.clone();
         let proposed = match changed.set(&key, &value).and_then(|()| settings.normalize_for_proposal(&key, &value)) {
             Ok(proposed) => proposed,
-            Err(reason) => return Some(ProphetReply::Refused(reason)),
+            Err(error) => return Some(ProphetReply::Refused(error.to_string())),
         };
         let is_shorter = changed.max_store_down_time < settings.max_store_down_time;
         if let Some(store) = self.unreported_store().filter(|_| is_shorter) {

@@ -9,6 +9,7 @@ use std::{
 
 use super::losses::find_losses;
 use crate::{
+    Rejection,
     types::{Incarnation, ReplicaId, StoreId, newest_descriptors},
     wire::{
         ClusterKnowledge, MemberInfo, RestoreLoss, RestorePlan, RestoreQuery, RestoreQueryReply, RestoreReport,
@@ -151,21 +152,21 @@ impl RestoreWait {
 
     /// Returns the Prophet member with the most up-to-date log, whose node decides on the plan. If no node may decide
     /// yet, the error explains why and what to do.
-    fn survivor(&self) -> Result<&MemberInfo, String> {
+    fn survivor(&self) -> Result<&MemberInfo, Rejection> {
         let missing = self.missing();
         if let Some(store) = missing.iter().find(|store| self.is_running(store.id)) {
-            return Err(format!(
+            return Err(Rejection(format!(
                 "{} was started with a different `restored` or without one; start all nodes with the same `restored`. Only if no \
                  volume was restored from a snapshot, remove the key instead",
                 store.full_name()
-            ));
+            )));
         }
         if !missing.is_empty() {
-            return Err(format!(
+            return Err(Rejection(format!(
                 "there is no answer from {}; start each node from its snapshot with the same `restored`, or give up one that \
                  has no snapshot with `matrixkv ctl restored --without NODE`",
                 Vec::from_iter(missing.iter().map(StoreInfo::full_name)).join(", ")
-            ));
+            )));
         }
         let participants = self.participants();
         let members = participants.iter().filter_map(|report| Some((report.member.as_ref()?, report.store.id)));
@@ -175,23 +176,23 @@ impl RestoreWait {
         if let Some(loss) =
             find_losses(&participants).iter().find(|loss| !self.own_report.accepted_losses.contains(loss))
         {
-            return Err(format!(
+            return Err(Rejection(format!(
                 "the folders lack most replicas of some keys, such as {:?}; `matrixkv ctl restored` lists them, and with \
                  --accept-loss continues the restore",
                 loss.range
-            ));
+            )));
         }
         // Wait until all participants agree on which stores are declared lost. A node that has not learned that yet
         // could still accept a different plan from one of the lost stores.
         if let Some(report) = participants.iter().find(|report| report.given_up != self.own_report.given_up) {
-            return Err(format!("{} has not learned yet which stores are given up", report.store.full_name()));
+            return Err(Rejection(format!("{} has not learned yet which stores are given up", report.store.full_name())));
         }
         Ok(survivor)
     }
 
     /// Returns a message that explains why the node is still waiting, and what to do about it.
     pub fn wait_reason(&self) -> String {
-        let reason = self.survivor().map_or_else(|reason| reason, |survivor| format!("{} is about to decide", survivor.name));
+        let reason = self.survivor().map_or_else(|reason| reason.0, |survivor| format!("{} is about to decide", survivor.name));
         format!("the restore {:?} waits: {reason}", self.name)
     }
 
@@ -260,7 +261,7 @@ impl RestoreWait {
 
     /// Handles an administrator's confirmation. Declares the missing stores whose names or ids are in `without` lost,
     /// and accepts the remaining losses if `accepts_loss` is set. Changes nothing on error.
-    pub fn confirm(&mut self, without: &[String], accepts_loss: bool) -> Result<(), String> {
+    pub fn confirm(&mut self, without: &[String], accepts_loss: bool) -> Result<(), Rejection> {
         if self.not_waiting.is_none() {
             return Err("this node has not queried the other nodes yet; try again".into());
         }
@@ -270,7 +271,7 @@ impl RestoreWait {
             |report: &RestoreReport| report.knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default();
         let newest = self.reports().max_by_key(|report| report.knowledge.stamp());
         if let Some(newest) = newest.filter(|newest| users(newest) != users(&self.own_report)) {
-            return Err(format!("the snapshot of {} has newer users, so send this command there", newest.store.name));
+            return Err(Rejection(format!("the snapshot of {} has newer users, so send this command there", newest.store.name)));
         }
         let is_named = |store: &StoreInfo, name: &String| store.name == *name || store.id.0.to_string() == *name;
         let (lost, still_missing): (Vec<_>, Vec<_>) =
@@ -278,13 +279,13 @@ impl RestoreWait {
         let given_up = self.given_up();
         if let Some(name) = without.iter().find(|name| !lost.iter().chain(&given_up).any(|store| is_named(store, name)))
         {
-            return Err(format!("{name:?} is not among the stores that are missing from this restore"));
+            return Err(Rejection(format!("{name:?} is not among the stores that are missing from this restore")));
         }
         if let Some(store) = lost.iter().find(|store| self.is_running(store.id)) {
-            return Err(format!("{} answers, so it is not lost", store.full_name()));
+            return Err(Rejection(format!("{} answers, so it is not lost", store.full_name())));
         }
         if let Some(store) = still_missing.first().filter(|_| accepts_loss) {
-            return Err(format!("the loss is not known while {} is missing", store.full_name()));
+            return Err(Rejection(format!("the loss is not known while {} is missing", store.full_name())));
         }
         self.own_report.given_up.extend(lost.iter().map(|store| store.id));
         if accepts_loss {

@@ -210,7 +210,7 @@ impl TxnApplier<'_> {
             before.iter().map(locked_slot).chain(slots).chain(after.iter().map(locked_slot)).collect();
         let evaluated = match program.evaluate(&mut slots, value_bytes_max) {
             Ok(evaluated) => evaluated,
-            Err(reason) => return Ok(Err(Reply::Invalid(reason))),
+            Err(error) => return Ok(Err(Reply::Invalid(error.to_string()))),
         };
         self.machine.revision = version;
         if let Some((id, _)) = id {

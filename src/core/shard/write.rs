@@ -10,7 +10,7 @@ use crate::{
     planted,
     probe::probe,
     types::ChangeCause,
-    wire::{ConditionResult, Edit, Ttl, When, Write, WriteDetail, WriteId, Written},
+    wire::{ConditionResult, Edit, OpError, Ttl, When, Write, WriteDetail, WriteId, Written},
 };
 
 impl KvMachine {
@@ -61,7 +61,7 @@ impl KvMachine {
         let changed = if is_done { self.apply_edit(&old, edit, ttl, value_bytes_max) } else { Ok((old.clone(), 0)) };
         let (content, number) = match changed {
             Ok(changed) => changed,
-            Err(reason) => return Ok(Reply::Invalid(reason)),
+            Err(error) => return Ok(Reply::Invalid(error.to_string())),
         };
         let result = ConditionResult { is_done, version: content.as_ref().map(|content| content.version) };
         let mut bucket = None;
@@ -96,7 +96,7 @@ impl KvMachine {
         edit: Edit,
         ttl: Ttl,
         value_bytes_max: u64,
-    ) -> Result<(Option<VersionedValue>, i64), String> {
+    ) -> Result<(Option<VersionedValue>, i64), OpError> {
         let (value, number) = edit.apply(old.as_ref().map(|old| &old.value), value_bytes_max)?;
         self.revision += 1;
         let expiry = ttl.expiry(old.as_ref().and_then(|old| old.expiry), self.time);

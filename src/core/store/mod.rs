@@ -231,8 +231,8 @@ impl Store {
         let group = self.replicas.group_mut(shard)?;
         match catch_panic(|| work(group)) {
             Ok(result) => Some(result),
-            Err(reason) => {
-                self.quarantine(shard, reason);
+            Err(fault) => {
+                self.quarantine(shard, fault.0);
                 None
             }
         }
@@ -255,7 +255,7 @@ impl Store {
                     self.reports.status.mark_dirty(shard);
                 }
                 Ok(false) => {}
-                Err(reason) => failed.push((shard, reason)),
+                Err(fault) => failed.push((shard, fault.0)),
             }
         }
         self.quarantine_all(failed);

@@ -7,9 +7,15 @@ use std::{
 
 use crate::engine::EngineError;
 
+/// A failure that affects only one replica, such as a panic or a corrupt row. The store quarantines a replica that
+/// cannot continue after it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ReplicaFault(pub String);
+
 /// Runs `work`, and returns the message of a panic as an error. A raft group that panicked must not be used again.
-pub(super) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| format!("panic: {}", panic_message(&*panic)))
+pub(super) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, ReplicaFault> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| ReplicaFault(format!("panic: {}", panic_message(&*panic))))
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
@@ -22,9 +28,9 @@ fn panic_message(panic: &(dyn Any + Send)) -> &str {
 /// exit.
 pub(super) fn catch_replica_fault<T>(
     work: impl FnOnce() -> Result<T, EngineError>,
-) -> Result<Result<T, String>, EngineError> {
+) -> Result<Result<T, ReplicaFault>, EngineError> {
     match catch_panic(work) {
-        Ok(Err(EngineError::CorruptRow(reason))) | Err(reason) => Ok(Err(reason)),
+        Ok(Err(EngineError::CorruptRow(reason))) | Err(ReplicaFault(reason)) => Ok(Err(ReplicaFault(reason))),
         Ok(result) => result.map(Ok),
     }
 }
@@ -37,6 +43,6 @@ mod tests {
     fn panic_message_becomes_the_error() {
         assert_eq!(catch_panic(|| 7), Ok(7));
         let reported = catch_panic(|| panic!("{} is not {}", 1, 2)).unwrap_err();
-        assert_eq!(reported, "panic: 1 is not 2");
+        assert_eq!(reported.0, "panic: 1 is not 2");
     }
 }

@@ -371,7 +371,7 @@ impl Store {
                 self.jobs.polls.mark_dirty(shard);
                 self.handle_group_ready(shard, ready, batch)?;
             }
-            Err(reason) => self.quarantine(shard, reason),
+            Err(fault) => self.quarantine(shard, fault.0),
         }
         Ok(())
     }

@@ -294,7 +294,7 @@ impl Machine for MetaMachine {
                     self.bump_policy_version();
                     Ok(Reply::Done)
                 }
-                Err(reason) => Ok(Reply::Refused(reason)),
+                Err(error) => Ok(Reply::Refused(error.to_string())),
             },
             Command::ShareSettings(settings) if self.has_local_settings => {
                 self.header.settings = *settings;

@@ -30,7 +30,7 @@ impl MetaMachine {
         let Some(user) = self.users.iter().find(|known| known.name == name) else { return Ok(no_such_user(name)) };
         match user.clone().apply_edit(edit) {
             Ok(edited) => self.put_user(edited, batch),
-            Err(reason) => Ok(Reply::Refused(reason)),
+            Err(error) => Ok(Reply::Refused(error.to_string())),
         }
     }
 

@@ -35,7 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::replica::{Creating, FirstLeader, Installing, OpenReplica, Quarantined, Replica, ReplicaState, StateKind};
 use super::{
     Store, change::early_messages::EarlyMessages, keyspace::orphaned_ranges::OrphanedRange,
-    panic_guard::catch_replica_fault,
+    panic_guard::{ReplicaFault, catch_replica_fault},
 };
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
@@ -182,7 +182,7 @@ impl Store {
         });
         match opened?.and_then(|open| self.initial_state(shard, open)) {
             Ok(state) => _ = self.replicas.set_state(shard, state),
-            Err(reason) => {
+            Err(ReplicaFault(reason)) => {
                 self.quarantine_unopened(shard, reason, view);
                 return Ok(());
             }
@@ -194,12 +194,12 @@ impl Store {
 
     /// Returns the initial state of a replica that was just opened. If the replica has data, registers it as the owner
     /// of its key range.
-    fn initial_state(&mut self, shard: ShardId, open: Box<OpenReplica>) -> Result<ReplicaState, String> {
+    fn initial_state(&mut self, shard: ShardId, open: Box<OpenReplica>) -> Result<ReplicaState, ReplicaFault> {
         let Some(machine) = open.group.machine() else { return Ok(ReplicaState::AwaitingSnapshot(open)) };
         let replica = open.group.replica();
         let descriptor = machine.shard().clone();
         if !self.cx.keys.is_free(shard, &descriptor.range) {
-            return Err(format!("its keys {:?} belong to another replica as well", descriptor.range));
+            return Err(ReplicaFault(format!("its keys {:?} belong to another replica as well", descriptor.range)));
         }
         self.cx.keys.hold(shard, &descriptor.range);
         self.replicas[shard].histories.open(machine.revision(), self.jobs.history_budget.is_backup_active());

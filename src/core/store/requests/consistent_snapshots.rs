@@ -28,7 +28,7 @@ use crate::{
     invariant::invariant,
     planted,
     probe::probe,
-    store::{
+    store::{panic_guard::ReplicaFault, 
         Send, StoreReady, Ticket,
         context::Context,
         corruption::CorruptionTracker,
@@ -533,7 +533,7 @@ impl ConsistentSnapshots {
         let reply = match reply {
             // The snapshot was released during the read, or the replica was quarantined.
             Ok(Ok(_) | Err(EngineError::CorruptRow(_))) | Err(_) if !is_trusted => ConsistentSnapshotReply::NotFound,
-            Ok(Err(EngineError::CorruptRow(reason))) | Err(reason) => {
+            Ok(Err(EngineError::CorruptRow(reason))) | Err(ReplicaFault(reason)) => {
                 self.release(snapshot_id, out);
                 corruption = Some((shard, reason));
                 ConsistentSnapshotReply::NotFound

@@ -167,7 +167,7 @@ impl Exports {
         export.view.mark_used();
         let mut corruption = None;
         let mut reply = match reply {
-            Err(reason) => DataReply::Refused(Refusal::new(RefusalCause::Panicked, reason)),
+            Err(fault) => DataReply::Refused(Refusal::new(RefusalCause::Panicked, fault.0)),
             Ok(Err(EngineError::CorruptRow(reason))) => {
                 corruption = Some((export.shard, reason));
                 DataReply::Refused(Refusal::unavailable("a row is damaged".into()))

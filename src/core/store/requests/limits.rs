@@ -42,19 +42,13 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
             || matches!(&**op, RangeOp::List { range, .. } | RangeOp::Delete(range) if !range.contains(&range.start));
         return if is_empty { Err(Refusal::invalid("the range or the key is empty".into())) } else { Ok(()) };
     }
-    let key_bytes = op.key().len();
     // Exempt pages from the key limit. A page starts where the last one ended, which may be just after a key of the
     // maximum length, or at a key from before the limit was lowered.
     let is_page = matches!(op, Op::Scan { .. } | Op::Export { .. });
-    if !is_page && !(1..=config.key_bytes_max).contains(&key_bytes) {
-        let max = config.key_bytes_max;
-        return Err(Refusal::invalid(format!("key: {key_bytes} bytes; 1 to {max} are valid")));
+    if !is_page {
+        Program::check_key(op.key(), config.key_bytes_max)?;
     }
-    let value_bytes = op.value_bytes();
-    let max = config.value_bytes_max;
-    if value_bytes > max {
-        return Err(Refusal::invalid(format!("value: {value_bytes} bytes; 0 to {max} are valid")));
-    }
+    Program::check_value(op.value_bytes(), config.value_bytes_max)?;
     match op {
         Op::Scan { range, .. } if !range.end.is_empty() && range.end < range.start => {
             Err(Refusal::invalid("the end of the scan is before its start".into()))
@@ -70,7 +64,7 @@ fn check_transaction(op: &TxnOp, config: &StoreConfig) -> Result<(), Refusal> {
     let key_max = config.key_bytes_max;
     let value_max = config.value_bytes_max;
     let mut keys = op.keys().filter(|key| Some(*key) != primary && !op.finishes_txn());
-    keys.try_for_each(|key| Program::check_key(key, key_max)).map_err(Refusal::invalid)?;
+    keys.try_for_each(|key| Program::check_key(key, key_max))?;
     let Some(program) = op.program() else { return Ok(()) };
-    program.value_lengths().try_for_each(|bytes| Program::check_value(bytes, value_max)).map_err(Refusal::invalid)
+    program.value_lengths().try_for_each(|bytes| Program::check_value(bytes, value_max)).map_err(Refusal::from)
 }

@@ -434,7 +434,7 @@ impl Store {
         let may_block = !self.jobs.readers.is_enabled() || self.cx.waiting.prefetches(token) >= 2;
         let blocking_mode = if may_block { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
         let read = catch_panic(|| blocking_mode.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
-            .unwrap_or_else(|reason| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, reason)))));
+            .unwrap_or_else(|fault| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, fault.0)))));
         let read = match read {
             Err(EngineError::CorruptValue(key)) => {
                 probe!(Routing, "a read meets a damaged value");

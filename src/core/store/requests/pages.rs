@@ -7,7 +7,7 @@ use super::read::{SCAN_BYTES_MAX, read_export_page};
 use crate::{
     engine::{EngineError, View},
     shard::{GuardedRow, NotOwned, PinnedValue, ShardView},
-    store::{Ticket, panic_guard::catch_panic},
+    store::{Ticket, panic_guard::{ReplicaFault, catch_panic}},
     threshold::{Threshold, threshold},
     types::{Order, ShardId},
     wire::{
@@ -20,7 +20,7 @@ use crate::{
 const FLAGGED_ROWS_MAX: Threshold<usize> = threshold!("cut-lock-search-rows", 4096);
 
 /// The result of a read, or the panic message if it panicked.
-type PanicOr<T> = Result<Result<T, EngineError>, String>;
+type PanicOr<T> = Result<Result<T, EngineError>, ReplicaFault>;
 
 /// A job that reads a page of rows, or a transaction's primary lock, from a consistent snapshot.
 pub struct SnapshotPageJob {

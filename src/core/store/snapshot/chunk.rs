@@ -2,7 +2,7 @@
 
 use crate::{
     engine::{EngineError, Table, View},
-    store::panic_guard::catch_replica_fault,
+    store::panic_guard::{ReplicaFault, catch_replica_fault},
     types::KeyRange,
     wire::{RaftMessage, SnapshotChunk, SnapshotId, SnapshotRow},
 };
@@ -22,7 +22,7 @@ pub struct ChunkJob {
 pub struct ChunkRead {
     pub id: SnapshotId,
     /// The chunk that was read. The inner error reports a corrupt row or a panic, for which the replica is quarantined.
-    pub chunk: Result<Result<Chunk, String>, EngineError>,
+    pub chunk: Result<Result<Chunk, ReplicaFault>, EngineError>,
 }
 
 /// A snapshot chunk that is ready to be sent.

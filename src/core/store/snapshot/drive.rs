@@ -97,7 +97,7 @@ impl Store {
                     }
                 }
                 Ok(None) => {}
-                Err(reason) => self.quarantine(shard, reason),
+                Err(fault) => self.quarantine(shard, fault.0),
             }
         }
         if self.jobs.incoming_snapshots.has_stale_rows() {
@@ -210,7 +210,7 @@ impl Store {
             match self.jobs.readers.try_background_work(BackgroundWork::Installations, rows, work)? {
                 Some(Ok(true)) => in_place.push(shard),
                 Some(Ok(false)) | None => {}
-                Some(Err(reason)) => failed.push((shard, reason)),
+                Some(Err(fault)) => failed.push((shard, fault.0)),
             }
         }
         self.quarantine_all(failed);

@@ -104,7 +104,7 @@ pub fn is_intact(incoming: &IncomingSnapshot, view: &View) -> Result<bool, Engin
         machine.stats() == incoming.stats && *id == shard && Some(range) == header.range.as_ref()
     };
     if !senders_machine.as_ref().is_ok_and(is_same) {
-        let error = senders_machine.err();
+        let error = senders_machine.err().map(|fault| fault.0);
         log::error!(%shard, error, "rejected a snapshot: its rows do not match the sender's checksum");
         return Ok(false);
     }

@@ -27,7 +27,7 @@ use crate::{
         context::Context,
         keyspace::{KeySpace, garbage::Garbage},
         lifecycle::replica::Replicas,
-        panic_guard::catch_panic,
+        panic_guard::{ReplicaFault, catch_panic},
     },
     threshold::{Threshold, threshold},
     types::{Shard, ShardId, TraceEvent},
@@ -285,7 +285,7 @@ impl IncomingSnapshots {
         budget: &mut Budget,
         replicas: &Replicas,
         cx: &mut Context,
-    ) -> Result<Option<IncomingSnapshot>, String> {
+    ) -> Result<Option<IncomingSnapshot>, ReplicaFault> {
         while !budget.is_exhausted() {
             self.last_served = shard;
             let incoming = self.by_shard.get_mut(&shard).expect("incoming snapshot exists");

@@ -202,7 +202,7 @@ impl OutgoingSnapshots {
         job.read_ahead = ChunkReadState::AwaitingRepair(REPAIR_WAIT_TICKS);
         match read.chunk {
             Ok(Ok(chunk)) => job.read_ahead = ChunkReadState::Read(chunk),
-            Ok(Err(reason)) => return Ok(Some((job.header.shard, reason))),
+            Ok(Err(fault)) => return Ok(Some((job.header.shard, fault.0))),
             Err(EngineError::CorruptValue(_)) => probe!(Snapshots, "a snapshot waits for the repair of a value"),
             Err(error) => return Err(error),
         }
