@@ -89,9 +89,9 @@ impl User {
         User { name, token_hash, role, grants, ..User::blank() }
     }
 
-    /// Describes the names that [`Self::is_valid_name`] accepts, for error messages.
+    /// Describes the names that [`Self::is_valid_name`] accepts, as a sentence for use after a colon in errors.
     #[doc(hidden)]
-    pub const VALID_NAMES: &str = "1 to 64 letters, digits and any of -_.@ are valid";
+    pub const VALID_NAMES: &str = "a name must have 1 to 64 letters, digits or any of -_.@";
 
     /// Returns whether `name` is a valid name for a user or a keyspace.
     #[doc(hidden)]
