@@ -31,7 +31,7 @@ pub struct NotAUrl(pub String);
 pub fn host_port(url: &str) -> Result<String, NotAUrl> {
     let not_a_url = || NotAUrl(url.to_owned());
     let rest = SCHEMES.iter().find_map(|scheme| url.strip_prefix(scheme)).ok_or_else(not_a_url)?;
-    let address = rest.strip_suffix('/').unwrap_or(rest);
+    let address = rest.trim_suffix('/');
     split_address(address).map(|_| address.to_owned()).ok_or_else(not_a_url)
 }
 

@@ -1,8 +1,6 @@
 //! The binary encoding: one version byte followed by postcard. Used for envelopes on the wire, commands in the raft
 //! log, and rows on disk.
 
-use std::convert::Infallible;
-
 use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
 
@@ -28,9 +26,9 @@ impl CodecError {
     }
 }
 
-impl From<DeserializerError<UnexpectedEnd, Infallible>> for CodecError {
+impl From<DeserializerError<UnexpectedEnd, !>> for CodecError {
     #[cold]
-    fn from(error: DeserializerError<UnexpectedEnd, Infallible>) -> CodecError {
+    fn from(error: DeserializerError<UnexpectedEnd, !>) -> CodecError {
         // Write our own messages, because postcard's errors print only a variant name such as "Pop".
         CodecError::Malformed(match error {
             DeserializerError::Decode(DecodeError::Pop(_)) => "it ends inside a field".into(),

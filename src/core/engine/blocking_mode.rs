@@ -2,7 +2,7 @@
 //! fail with [`EngineError::NotCached`] instead of blocking, and another thread [prefetches](super::Prefetcher) the
 //! rows.
 
-use std::cell::Cell;
+use std::{cell::Cell, mem::DropGuard};
 
 use super::{EngineError, Table, error::CacheMiss};
 use crate::invariant::invariant;
@@ -22,21 +22,12 @@ pub enum BlockingMode {
     Unspecified,
 }
 
-/// A guard that restores the previous blocking mode when dropped, even after a panic.
-struct RestoreModeGuard(BlockingMode);
-
-impl Drop for RestoreModeGuard {
-    #[inline]
-    fn drop(&mut self) {
-        BLOCKING_MODE.set(self.0);
-    }
-}
-
 impl BlockingMode {
     /// Runs `work` with this blocking mode for all reads on the current thread.
     #[inline]
     pub fn run<T>(self, work: impl FnOnce() -> T) -> T {
-        let _restore = RestoreModeGuard(BLOCKING_MODE.replace(self));
+        // Use a guard, so that the previous mode is restored even if `work` panics.
+        let _restore = DropGuard::new(BLOCKING_MODE.replace(self), |previous| BLOCKING_MODE.set(previous));
         work()
     }
 

@@ -237,7 +237,7 @@ impl Diagnosis {
     /// Returns the reasons why `node`, given by name or store id, must not be stopped now. The list is empty if
     /// stopping is safe. Returns `None` if there is no such node.
     pub fn stop_blockers(&self, node: &str) -> Option<Vec<String>> {
-        let number = node.strip_prefix("store-").unwrap_or(node).parse().ok().map(StoreId);
+        let number = node.trim_prefix("store-").parse().ok().map(StoreId);
         let stores = || self.poll.stores.values().map(|(info, _)| info);
         let numbered = stores().find(|info| Some(info.id) == number).map(|info| info.name.as_str());
         let name = if stores().any(|info| info.name == node) { node } else { numbered.unwrap_or(node) };

@@ -259,7 +259,7 @@ impl MetaMachine {
 impl Machine for MetaMachine {
     type Command = Command;
     type Reply = Reply;
-    type Event = std::convert::Infallible;
+    type Event = !;
 
     fn open(row: &[u8], view: &View) -> Result<MetaMachine, EngineError> {
         let mut machine = MetaMachine::empty(decode(row)?);
