@@ -10,5 +10,5 @@ pub fn token_hash(secret: &[u8]) -> [u8; 32] {
 /// Returns the hash of a token in hexadecimal, as `/users` expects it. The cluster stores only this hash, never the
 /// token.
 pub fn token_hash_hex(secret: &[u8]) -> String {
-    token_hash(secret).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(token_hash(secret))
 }

@@ -285,29 +285,12 @@ mod tests {
     use super::*;
     use crate::real::RealEnv;
 
-    /// A temporary directory that is removed on drop.
-    struct TempDir(PathBuf);
-
-    impl TempDir {
-        fn new(name: &str) -> Self {
-            let dir = std::env::temp_dir().join(format!("matrixkv-disk-{}-{name}", std::process::id()));
-            fs::create_dir_all(&dir).unwrap();
-            Self(dir)
-        }
-    }
-
-    impl Drop for TempDir {
-        fn drop(&mut self) {
-            let _ = fs::remove_dir_all(&self.0);
-        }
-    }
-
     #[tokio::test]
     async fn file_operations_round_trip() {
         let env = RealEnv::new().into_platform();
-        let dir = TempDir::new("write");
+        let dir = tempfile::tempdir().unwrap();
         let disk = env.disk();
-        let deep = dir.0.join("a/b");
+        let deep = dir.path().join("a/b");
         disk.create_dir(&deep).unwrap();
         let file = disk.create(&deep.join("new")).unwrap();
         file.write_at(3, b"abc").unwrap();
@@ -333,8 +316,8 @@ mod tests {
 
     #[test]
     fn failed_hole_punch_is_ignored() {
-        let dir = TempDir::new("hole");
-        let path = dir.0.join("values");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("values");
         fs::write(&path, [7; 8192]).unwrap();
         // Punching a hole fails on a read-only file descriptor.
         open(OpenOptions::new().read(true), &path).unwrap().discard(0, 4096).unwrap();
@@ -344,24 +327,24 @@ mod tests {
     #[tokio::test]
     async fn only_a_dir_without_foreign_files_becomes_private() {
         let env = RealEnv::new().into_platform();
-        let dir = TempDir::new("private");
+        let dir = tempfile::tempdir().unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
-        let old = dir.0.join("old");
+        let old = dir.path().join("old");
         fs::write(&old, "").unwrap();
         fs::set_permissions(&old, fs::Permissions::from_mode(0o644)).unwrap();
-        fs::set_permissions(&dir.0, fs::Permissions::from_mode(0o755)).unwrap();
-        env.disk().create_private_dir(&dir.0, &|_| false).unwrap();
-        assert_eq!(mode(&dir.0), 0o755);
-        env.disk().create_private_dir(&dir.0, &|name| name == "old").unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        env.disk().create_private_dir(dir.path(), &|_| false).unwrap();
+        assert_eq!(mode(dir.path()), 0o755);
+        env.disk().create_private_dir(dir.path(), &|name| name == "old").unwrap();
         env.disk().open(&old).unwrap();
-        assert_eq!((mode(&dir.0), mode(&old)), (0o700, 0o600));
+        assert_eq!((mode(dir.path()), mode(&old)), (0o700, 0o600));
     }
 
     #[tokio::test]
     async fn dir_lock_is_exclusive() {
         let env = RealEnv::new().into_platform();
-        let dir = TempDir::new("lock");
-        let path = dir.0.join("lock");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("lock");
         let held = env.disk().lock(&path).unwrap();
         let error = env.disk().lock(&path).err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);

@@ -238,7 +238,7 @@ mod tests {
                                               steps in proptest::collection::vec(step(), 0..12)) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let _inside = runtime.enter();
-            let path = std::env::temp_dir().join(format!("matrixkv-read-only-{}", std::process::id()));
+            let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
             fs::write(&path, &before).unwrap();
             let file = ReadOnlyDisk::default().open(&path).unwrap();
             let mut copy = before.clone();
@@ -260,7 +260,6 @@ mod tests {
                 prop_assert!(read == copy);
             }
             prop_assert!(fs::read(&path).unwrap() == before);
-            fs::remove_file(&path).unwrap();
         }
     }
 }

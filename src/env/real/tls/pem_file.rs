@@ -25,7 +25,7 @@ pub fn read_pem(path: &Path) -> Result<Vec<u8>, TlsError> {
     if read.map_err(|error| describe_read_error(path, &error))? as u64 > FILE_BYTES_MAX {
         return Err(with_path(path, format!("a PEM file may have at most {}MB", FILE_BYTES_MAX >> 20)));
     }
-    Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").into_bytes())
+    Ok(String::from_utf8_lossy_owned(bytes).replace('\u{feff}', "").into_bytes())
 }
 
 /// Formats a read error, with a hint for the two mistakes that are common when mounting a file into a container.

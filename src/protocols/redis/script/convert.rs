@@ -11,7 +11,7 @@ use crate::resp::Reply;
 const DEPTH_MAX: usize = 100;
 
 pub(super) fn sha1_hex(bytes: &[u8]) -> String {
-    digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes))
 }
 
 /// Converts a command's reply into a Lua value. Each item is charged to the budget, since Lua compares a new string
