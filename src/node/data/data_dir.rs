@@ -556,7 +556,8 @@ mod tests {
     #[tokio::test]
     async fn former_member_may_delete_prophet_file() {
         let env = RealEnv::new().into_platform();
-        let dir_data = std::env::temp_dir().join(format!("matrixkv-former-{}", std::process::id()));
+        let temp = tempfile::tempdir().unwrap();
+        let dir_data = temp.path().join("data");
         let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
         config.prophet.prophet_node = true;
         let mut dir = open(&env, &config).await;
@@ -572,9 +573,6 @@ mod tests {
         }
         let dir = open(&env, &config).await;
         assert!(dir.record.versions.last().unwrap().batch >= announced);
-        drop(dir);
-        let files = env.disk().list(&dir_data).unwrap();
-        files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
     }
 
     /// The lock must last as long as the engine, because a flush runs on its own thread and may outlive the node's
@@ -582,14 +580,13 @@ mod tests {
     #[tokio::test]
     async fn data_dir_is_locked_until_its_engine_is_closed() {
         let env = RealEnv::new().into_platform();
-        let dir_data = std::env::temp_dir().join(format!("matrixkv-locked-{}", std::process::id()));
+        let temp = tempfile::tempdir().unwrap();
+        let dir_data = temp.path().join("data");
         let config = Config { dir_data: dir_data.clone(), ..Config::default() };
         let engine = open(&env, &config).await.engine;
         assert!(lock(env.disk(), &dir_data).is_err(), "a second node could write the same files");
         drop(engine);
         assert!(lock(env.disk(), &dir_data).is_ok());
-        let files = env.disk().list(&dir_data).unwrap();
-        files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
     }
 
     /// The data directory's version must count Prophet's batches too, or a stale copy of a Prophet member could vote
@@ -597,8 +594,8 @@ mod tests {
     #[tokio::test]
     async fn data_dir_version_counts_store_and_prophet_batches() {
         let env = RealEnv::new().into_platform();
-        let dir_data = std::env::temp_dir().join(format!("matrixkv-folder-{}", std::process::id()));
-        let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
+        let temp = tempfile::tempdir().unwrap();
+        let mut config = Config { dir_data: temp.path().join("data"), ..Config::default() };
         config.prophet.prophet_node = true;
         let dir = open(&env, &config).await;
         let identity = dir.identity();
@@ -609,8 +606,5 @@ mod tests {
         drop((dir, prophet));
         let dir = open(&env, &config).await;
         assert!(dir.record.versions.last().unwrap().batch > before);
-        drop(dir);
-        let files = env.disk().list(&dir_data).unwrap();
-        files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
     }
 }

@@ -501,8 +501,8 @@ mod tests {
     async fn watchdog_detects_a_hung_read() {
         let env = RealEnv::new().into_platform();
         let limit = Duration::from_millis(80);
-        let dir = std::env::temp_dir().join(format!("matrixkv-drive-{}", std::process::id()));
-        env.disk().create_dir(&dir).unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().to_owned();
         let engine = Engine::open(env.disk(), &dir.join("hangs.redb")).unwrap();
         let (release, held): (Sender<()>, _) = channel();
         let (input, inbox) = inbox(1, 1);
@@ -527,7 +527,5 @@ mod tests {
         assert!(reported.is_some(), "the watchdog did not notice");
         drop((release, input));
         ended.await.unwrap().unwrap();
-        let files = env.disk().list(&dir).unwrap();
-        files.iter().for_each(|file| env.disk().remove(&dir.join(file)).unwrap());
     }
 }
