@@ -213,16 +213,10 @@ impl NodeStatus {
 
     /// Counts a port as closed until the returned guard is dropped.
     pub fn close_port(&self) -> impl Drop {
-        struct Closed<'a>(&'a AtomicUsize);
-
-        impl Drop for Closed<'_> {
-            fn drop(&mut self) {
-                self.0.fetch_sub(1, Relaxed);
-            }
-        }
-
         self.closed_ports.fetch_add(1, Relaxed);
-        Closed(&self.closed_ports)
+        std::mem::DropGuard::new(&self.closed_ports, |closed_ports| {
+            closed_ports.fetch_sub(1, Relaxed);
+        })
     }
 
     /// Records that a shard has responded to a request.
