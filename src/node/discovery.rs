@@ -3,7 +3,7 @@
 
 use std::{future::pending, sync::Arc};
 
-use axum::{body::Body, extract::Request, response::Response};
+use axum_core::{body::Body, extract::Request, response::Response};
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Method, StatusCode, header};
 use matrixkv_base::probe::probe;

@@ -53,7 +53,7 @@ use crate::{
     access::AccessControl,
     gateway::{ClientServices, Gateway},
     metrics::Metrics,
-    port::{self, Port, PortContext},
+    port::{self, Port, PortContext, PortType},
     router::{DiscoveredMembers, ProphetClient, Router, Rpc},
     watch::TokenIssuer,
 };
@@ -434,8 +434,17 @@ async fn serve_discovery(
     let bootstrap_status = move || peer_list::own_bootstrap_status(&own, had_cluster);
     let handler = DiscoveryHandler { members: Box::new(members), bootstrap_status: Box::new(bootstrap_status) };
     let address = context.config.client_url_bind_address();
-    let served = port::serve_tool(&context.env, &address, Arc::new(handler), &context.config, stop).await;
-    context.env.spawn("discovery", served.map_err(|error| NodeError::Start(error.to_string()))?);
+    let port =
+        Port::open(&context.env, PortType::Tool, &address).await.map_err(|error| NodeError::Start(error.to_string()))?;
+    // Discovery is not client traffic, so the port shares neither the status nor the metrics of the client ports.
+    let port_context = PortContext {
+        limits: context.config.limits.clone(),
+        status: Arc::default(),
+        metrics: Arc::default(),
+        browsers: port::BrowserGuard::new(&context.config, None),
+        stop,
+    };
+    context.env.spawn("discovery", async move { port.serve_routes(&port_context, Arc::new(handler)).await });
     Ok(())
 }
 
@@ -443,7 +452,7 @@ async fn serve_discovery(
 async fn log_when_ready(env: Platform, router: Router, console: String) {
     let began = env.now();
     let is_in_minority_cluster = || router.node_status().check_peers().is_some_and(|check| check.is_required);
-    while router.ready().is_err() || router.node_status().why_writes_refused().is_some() || is_in_minority_cluster() {
+    while !router.is_ready() || router.node_status().why_writes_refused().is_some() || is_in_minority_cluster() {
         env.sleep(READY_POLL_INTERVAL).await;
     }
     log::info!(console, "ready after {:.1?}", env.now().since(began));

@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};
 
-use axum::{body::Body, response::Response};
+use axum_core::{body::Body, response::Response};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
 use matrixkv_base::config::Config;
 use matrixkv_client::api::ErrorCode;

@@ -2,10 +2,8 @@
 
 use std::{future::pending, sync::Arc};
 
-use axum::{Router, extract::Request, response::Response};
-use futures_util::{FutureExt, future::BoxFuture};
-use hyper::service::Service;
-use hyper_util::service::TowerToHyperService;
+use axum_core::{extract::Request, response::Response};
+use futures_util::future::BoxFuture;
 
 use crate::error::Error;
 
@@ -81,21 +79,5 @@ impl Handler for ErasedHandler {
 
     fn close_requested(&self) -> impl Future<Output = ()> + Send {
         self.0.close_requested()
-    }
-}
-
-/// Serves the routes of an auxiliary port, such as Prophet's client URL. All of them are cheap, so they are served even
-/// beyond the port's connection limits, like health probes.
-impl DynHandler for Router {
-    fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
-        TowerToHyperService::new(Router::clone(&self)).call(request).map(|Ok(response)| response).boxed()
-    }
-
-    fn refuse_unless_probe(&self, _: &Request, _: Error) -> Option<Response> {
-        None
-    }
-
-    fn close_requested(&self) -> BoxFuture<'_, ()> {
-        pending().boxed()
     }
 }

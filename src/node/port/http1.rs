@@ -10,15 +10,10 @@ use std::{
     time::Duration,
 };
 
-use axum::{
-    body::{Body, HttpBody},
-    extract::Request,
-    http::{HeaderValue, Version, header},
-    response::Response,
-};
+use axum_core::{body::Body, extract::Request, response::Response};
 use futures_util::future::{BoxFuture, FutureExt};
-use http::{Method, StatusCode};
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use http::{HeaderValue, Method, StatusCode, Version, header};
+use hyper::{body::{Body as _, Incoming}, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use matrixkv_base::{config::Limits, log, mutex::lock};
 use matrixkv_env::{ByteStream, Platform, within};

@@ -12,7 +12,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use axum::{body::Body, extract::Request};
+use axum_core::{body::Body, extract::Request};
 use futures_util::{FutureExt, future::BoxFuture};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
@@ -180,12 +180,31 @@ impl AsyncWrite for FramedSocket {
 
 #[cfg(test)]
 mod tests {
-    use axum::{Router, routing::any};
+    use std::future::pending;
+
+    use axum_core::response::Response;
     use matrixkv_base::{config::Config, mutex::lock};
     use matrixkv_env::SignalSender;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
+    use crate::error::Error;
+
+    struct NeverResponds;
+
+    impl DynHandler for NeverResponds {
+        fn handle(self: Arc<Self>, _: Request) -> BoxFuture<'static, Response> {
+            pending().boxed()
+        }
+
+        fn refuse_unless_probe(&self, _: &Request, _: Error) -> Option<Response> {
+            None
+        }
+
+        fn close_requested(&self) -> BoxFuture<'_, ()> {
+            pending().boxed()
+        }
+    }
 
     /// An exiting node drops its tasks in any order. This test drops the call before its connection.
     #[test]
@@ -199,7 +218,7 @@ mod tests {
         let calls = Arc::<std::sync::Mutex<Vec<_>>>::default();
         let spawned = calls.clone();
         let spawn = Arc::new(move |call| lock(&spawned).push(call));
-        let handler = Arc::new(Router::new().fallback(any(std::future::pending::<()>)));
+        let handler = Arc::new(NeverResponds);
         let mut served = Box::pin(serve(Box::new(server), Arc::default(), handler, spawn, &limits, closing.signal()));
         client.write_all(request).now_or_never().unwrap().unwrap();
         assert!(served.as_mut().now_or_never().is_none());

@@ -39,7 +39,6 @@ pub use self::{
     handler::{DynHandler, Handler},
     http1::Takeover,
     port_type::{DescriptorLimits, PortType},
-    web::serve_tool,
 };
 use crate::{
     metrics::{Metrics, RedisEvent},

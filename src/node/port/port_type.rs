@@ -9,8 +9,8 @@ use strum::VariantArray;
 /// File descriptors that client connections may not use. They are reserved for files, the runtime and connections to
 /// other nodes.
 const RESERVED_DESCRIPTORS: usize = 80;
-/// Connection limit of the auxiliary HTTP ports, such as Prophet's client URL and the monitoring port. Their clients
-/// are few, and disconnect after one request.
+/// Connection limit of Prophet's client URL and of the monitoring port. Their clients are few, and
+/// disconnect after one request.
 const TOOL_CONNECTIONS_MAX: usize = 16;
 
 /// The type of a port, which decides how it limits, times out and guards its connections.
@@ -22,7 +22,7 @@ pub enum PortType {
     Redis,
     /// etcd's API: gRPC over HTTP/2, and its JSON gateway over either HTTP version.
     Etcd,
-    /// Auxiliary HTTP ports: Prophet's client URL and the fault injection hook.
+    /// Prophet's client URL, where other nodes discover Prophet's members over HTTP.
     Tool,
     /// Health, readiness and metrics over HTTP without TLS.
     Monitor,

@@ -1,17 +1,15 @@
 //! Serves HTTP/1 and HTTP/2 on a port.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use matrixkv_base::config::Config;
-use matrixkv_env::{Platform, Signal, within};
+use matrixkv_env::within;
 
 use super::{
-    BrowserGuard, Port, PortContext,
+    Port, PortContext,
     connection::Connection,
     handler::{ConnectionPeer, DynHandler, ErasedHandler, Handler},
     http1::Http1Server,
     http2,
-    port_type::PortType,
 };
 
 /// How long watchers get to receive their final events when the server stops.
@@ -79,24 +77,4 @@ async fn serve_http1_or_http2(
         let spawn = Arc::new(move |call| env.spawn("etcd call", call));
         http2::serve(Box::new(stream), progress, handler, spawn, &server.limits, signals.closing).await;
     }
-}
-
-/// Opens an auxiliary HTTP port, such as the one for injecting faults in tests. The returned future serves `routes`
-/// until `stop` is raised.
-pub async fn serve_tool(
-    env: &Platform,
-    address: &str,
-    routes: Arc<dyn DynHandler>,
-    config: &Config,
-    stop: Signal,
-) -> io::Result<impl Future<Output = ()> + Send + use<>> {
-    let port = Port::open(env, PortType::Tool, address).await?;
-    let context = PortContext {
-        limits: config.limits.clone(),
-        status: Arc::default(),
-        metrics: Arc::default(),
-        browsers: BrowserGuard::new(config, None),
-        stop,
-    };
-    Ok(async move { port.serve_routes(&context, routes).await })
 }

@@ -10,7 +10,7 @@ mod storage;
 
 use std::{net::IpAddr, pin::pin, sync::Arc, time::Duration};
 
-use axum::{extract::Request, response::Response};
+use axum_core::{extract::Request, response::Response};
 use futures_util::future::{BoxFuture, join, select};
 use http::Method;
 use matrixkv_base::{

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use axum::body::{Body, HttpBody};
+use axum_core::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
 use http_body_util::BodyExt;
-use hyper::body::Frame;
+use hyper::body::{Body as _, Frame};
 use matrixkv_base::types::Instant;
 use prost::Message;
 use serde_json::{Deserializer, Value};
@@ -141,7 +141,7 @@ impl RequestReader {
 
     /// Waits for the next frame of the body. A partly received message must be completed, or grow by
     /// [`PROGRESS_BYTES`], within the request timeout.
-    async fn wait_for_frame(&mut self) -> Result<Option<Result<Frame<Bytes>, axum::Error>>, Status> {
+    async fn wait_for_frame(&mut self) -> Result<Option<Result<Frame<Bytes>, axum_core::Error>>, Status> {
         if !self.is_single && self.is_buffer_empty() && self.body.size_hint().lower() == 0 {
             return Ok(self.body.frame().await);
         }
