@@ -17,7 +17,7 @@ pub(super) async fn wait_until_accepting(context: Arc<Context>, stop: StopSignal
         return;
     }
     let until = env.now() + WAIT_MAX;
-    while router.ready().is_err() && env.now() < until && !stop.is_raised() {
+    while !router.is_ready() && env.now() < until && !stop.is_raised() {
         env.sleep(POLL_INTERVAL).await;
     }
 }

@@ -90,8 +90,8 @@ impl Error {
     }
 
     /// Creates an error for an invalid request.
-    pub fn invalid(text: impl Into<Box<str>>) -> Error {
-        Error::new(Cause::Invalid, text)
+    pub fn invalid(reason: impl fmt::Display) -> Error {
+        Error::new(Cause::Invalid, reason.to_string())
     }
 
     /// Creates an error for a caller that lacks the required permission.
@@ -227,6 +227,16 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+/// Creates an error with [`Cause::Unavailable`] for a request that did not take effect.
+pub(crate) fn unavailable(reason: impl Into<Box<str>>) -> Error {
+    Error::new(Cause::Unavailable, reason)
+}
+
+/// Creates an error with [`Cause::ProphetUnavailable`] for a request that did not take effect.
+pub(crate) fn prophet_unavailable(reason: impl Into<Box<str>>) -> Error {
+    Error::new(Cause::ProphetUnavailable, reason)
+}
 
 #[cfg(test)]
 mod tests {

@@ -68,7 +68,7 @@ pub mod txn;
 pub mod watch;
 
 #[doc(hidden)]
-pub use corruption::take_back::{TakenBack, take_back};
+pub use corruption::take_back::{TakeBackError, TakenBack, take_back};
 #[doc(hidden)]
 pub use data::data_dir::data_dir_warning;
 pub use data::data_dir::{check_data_dir, is_own_file};
@@ -122,7 +122,7 @@ pub enum NodeError {
     #[error("disk: {reason}")]
     Corrupt {
         /// The message of the error that revealed the corruption.
-        why: String,
+        reason: String,
         /// Whether the files were abandoned, so that the next start quarantines them and rejoins as a new store.
         is_abandoned: bool,
     },

@@ -16,6 +16,7 @@ use matrixkv_env::{Channel, LinkFailure, within};
 
 use super::verify::Verifier;
 use crate::{
+    error::{Error, prophet_unavailable},
     metrics::telemetry::Telemetry,
     router::{AddressBook, ClusterStatus, Router},
 };
@@ -44,7 +45,7 @@ impl HealthChecker {
         Box::pin(async move {
             let started_at = self.router.env().now();
             let health_view = within(self.router.env(), PROPHET_TIMEOUT, self.fetch_health_view()).await;
-            let health_view = health_view.unwrap_or_else(|| Err("no member responded in time".into()));
+            let health_view = health_view.unwrap_or_else(|| Err(prophet_unavailable("no member responded in time")));
             let has_prophet = health_view.is_ok();
             let poll = self.poll_nodes(health_view);
             let verifier = Verifier::new(self.router.clone());
@@ -253,20 +254,20 @@ impl HealthChecker {
     }
 
     /// Fetches Prophet's view of the cluster for a health check.
-    async fn fetch_health_view(&self) -> Result<ProphetHealthView, String> {
+    async fn fetch_health_view(&self) -> Result<ProphetHealthView, Error> {
         if self.router.store().is_none() {
             self.router.prophet().call(ProphetRequest::Settings).await?;
-            return Err("this node is not registered yet".into());
+            return Err(prophet_unavailable("this node is not registered yet"));
         }
         match self.router.prophet().call(ProphetRequest::HealthView).await? {
             ProphetReply::HealthView(health_view) => Ok(*health_view),
-            _ => Err("its reply has an unexpected type".into()),
+            _ => Err(prophet_unavailable("its reply has an unexpected type")),
         }
     }
 
     /// Polls the nodes that Prophet listed, or those in the address book if Prophet did not respond.
-    async fn poll_nodes(&self, health_view: Result<ProphetHealthView, String>) -> HealthPoll {
-        let prophet_error = health_view.as_ref().err().cloned();
+    async fn poll_nodes(&self, health_view: Result<ProphetHealthView, Error>) -> HealthPoll {
+        let prophet_error = health_view.as_ref().err().map(Error::to_string);
         let ExpectedCluster { leader, settings, routes, stores, members, silent_members } = match health_view {
             Ok(health_view) => ExpectedCluster::from_prophet(health_view),
             Err(_) => {

@@ -12,6 +12,7 @@ use matrixkv_base::{
     types::{Shard, ShardId, StoreId},
     wire::{DiskReply, DiskReport, DiskRequest, LeaderlessReplica, ReplicaHashes, Request, Response, StoreInfo},
 };
+use matrixkv_core::Rejection;
 use matrixkv_env::Channel;
 
 use crate::router::Router;
@@ -126,7 +127,7 @@ impl Verifier {
 
     /// Starts a verification on all responding stores, waits for it to finish, and returns the verified stores. Stores
     /// with a corrupt file are skipped. Fails if a store stops responding, or finds corruption that it cannot repair.
-    pub async fn verify_all(&self) -> Result<BTreeSet<StoreId>, String> {
+    pub async fn verify_all(&self) -> Result<BTreeSet<StoreId>, Rejection> {
         let reports = self.disk_reports(DiskRequest::Verify).await.into_iter().filter_map(|(_, report)| report);
         let verifying: BTreeSet<_> =
             reports.filter(|report| report.corrupt_file.is_none()).map(|report| report.store).collect();
@@ -141,7 +142,7 @@ impl Verifier {
             for store in &verifying {
                 let report = reports.get(store).filter(|report| report.corrupt_file.is_none());
                 let found = report.and_then(|report| Some((report.corrupt_values, report.verification.as_ref()?)));
-                let (values, progress) = found.ok_or_else(|| format!("{store} did not finish verifying its data"))?;
+                let (values, progress) = found.ok_or_else(|| Rejection(format!("{store} did not finish verifying its data")))?;
                 is_done &= progress.is_done;
                 if values > 0 || !progress.mismatched_shards.is_empty() {
                     corrupt_store = Some(*store);
@@ -150,7 +151,7 @@ impl Verifier {
             match corrupt_store {
                 _ if !is_done => {}
                 None => return Ok(verifying),
-                Some(store) if polls_left == 0 => return Err(format!("{store} has corrupt data that it cannot repair")),
+                Some(store) if polls_left == 0 => return Err(Rejection(format!("{store} has corrupt data that it cannot repair"))),
                 Some(_) => polls_left -= 1,
             }
         }

@@ -30,6 +30,7 @@ use crate::{
         corruption_files::CorruptionFiles,
         data_dir::{self, DataDir},
     },
+    error::{Error, unavailable},
     router::Router,
 };
 
@@ -149,8 +150,8 @@ impl DataDirKeeper {
         self.status = DataDirStatus { has_failed_engine, is_short_of_space, ..names };
         match self.lifecycle.step(self.env.now(), event, &self.status) {
             Action::Exit(Exit::DiskError(reason)) => Err(NodeError::Disk(reason)),
-            Action::Exit(Exit::Restart(reason)) => Err(NodeError::Corrupt { why: reason, is_abandoned: false }),
-            Action::Exit(Exit::Abandoned(reason)) => Err(NodeError::Corrupt { why: reason, is_abandoned: true }),
+            Action::Exit(Exit::Restart(reason)) => Err(NodeError::Corrupt { reason, is_abandoned: false }),
+            Action::Exit(Exit::Abandoned(reason)) => Err(NodeError::Corrupt { reason, is_abandoned: true }),
             action => Ok(action),
         }
     }
@@ -190,21 +191,21 @@ impl DataDirKeeper {
             // survey.
             None => match self.connect().await {
                 Ok(connected) => surveyor.insert(connected),
-                Err(reason) => return Event::Surveyed(ClusterSurvey::incomplete(reason)),
+                Err(error) => return Event::Surveyed(ClusterSurvey::incomplete(error.to_string())),
             },
         };
         surveyor.perform(action).await
     }
 
-    async fn connect(&self) -> Result<ClusterSurveyor, String> {
-        let contacts = self.files.contacts().ok_or(
+    async fn connect(&self) -> Result<ClusterSurveyor, Error> {
+        let contacts = self.files.contacts().ok_or_else(|| unavailable(
             "it cannot read the addresses of its peers either; if `ctl status` shows that all shards serve, move its data \
              folder away",
-        )?;
-        let client = OfflineClient::connect(&self.env, &self.config, contacts.cluster).await?;
+        ))?;
+        let client = OfflineClient::connect(&self.env, &self.config, contacts.cluster).await.map_err(|error| unavailable(error.to_string()))?;
         let (knowledge, _) = client.fetch_inventories(&contacts.addresses).await;
         if knowledge.members.is_empty() {
-            return Err("no node that knows the cluster responds".into());
+            return Err(unavailable("no node that knows the cluster responds"));
         }
         let router = client.router(&self.config, knowledge, contacts.store);
         Ok(ClusterSurveyor { router, cluster: contacts.cluster, store: contacts.store })

@@ -10,6 +10,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     path::Path,
 };
 
@@ -19,6 +20,7 @@ use matrixkv_base::{
     wire::{Request, Response, StoreInfo},
 };
 use matrixkv_core::{
+    Rejection,
     data_dir_lifecycle::{Action, DataDirLifecycle, Event, PeerResponse, UnquarantineEvidence},
     engine::{Engine, EngineError},
     store::Scrub,
@@ -26,10 +28,13 @@ use matrixkv_core::{
 use matrixkv_env::{Disk, Identity, Platform};
 
 use super::offline_client::OfflineClient;
-use crate::data::{
-    corruption_files::CorruptionFiles,
-    data_dir::{self, Membership, PROPHET_FILE, STORE_FILE},
-    fencing_errors,
+use crate::{
+    NodeError,
+    data::{
+        corruption_files::CorruptionFiles,
+        data_dir::{self, Membership, PROPHET_FILE, STORE_FILE},
+        fencing_errors,
+    },
 };
 
 /// The number of bytes that each step of the integrity check reads.
@@ -48,6 +53,23 @@ pub struct TakenBack {
     pub displaced: String,
 }
 
+/// The reason why [`take_back`] did not put the quarantined files back into use.
+#[derive(Debug, thiserror::Error)]
+pub enum TakeBackError {
+    /// The files are missing, corrupt or outdated, or it cannot be shown that using them is safe.
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    /// The data directory is in use or fenced, does not match the configuration, or its disk failed.
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    /// An engine file cannot be read.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    /// The data directory cannot be listed, or the network cannot be started.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Puts the latest quarantined files of the node with `config` back into use, or fails with the reason why that is
 /// unsafe. Every other store must respond, unless its name is in `stopped`. `reader` must not pass writes through to
 /// the real files.
@@ -56,34 +78,33 @@ pub async fn take_back(
     reader: &dyn Disk,
     config: &Config,
     stopped: &[String],
-) -> Result<TakenBack, String> {
+) -> Result<TakenBack, TakeBackError> {
     let files = CorruptionFiles::new(env, config);
     let dir = &config.dir_data;
     // Check that the data directory exists first, because locking would create it.
-    env.disk().list(dir).map_err(error_text)?;
-    let _lock = data_dir::lock(env.disk(), dir).map_err(error_text)?;
+    env.disk().list(dir)?;
+    let _lock = data_dir::lock(env.disk(), dir)?;
     let mut lifecycle = DataDirLifecycle::default();
     // Finish a pending quarantine first: the node may have abandoned its files and not restarted since.
-    if let Action::QuarantineFiles(permit) = lifecycle.step(env.now(), Event::Done, &files.status().map_err(error_text)?) {
-        files.quarantine(permit).await.map_err(error_text)?;
+    if let Action::QuarantineFiles(permit) = lifecycle.step(env.now(), Event::Done, &files.status()?) {
+        files.quarantine(permit).await?;
     }
-    let number = files.quarantined_sets().map_err(error_text)?.pop_last();
-    let number = number.ok_or_else(|| format!("{} has no files that were set aside", dir.display()))?;
+    let number = files.quarantined_sets()?.pop_last();
+    let number = number.ok_or_else(|| rejected(format!("{} has no files that were set aside", dir.display())))?;
     let path = |name| files.quarantined_path(number, name);
-    let not_intact = |reason: String| {
-        format!(
+    let not_intact = |reason: TakeBackError| {
+        rejected(format!(
             "the files damaged-{number}.* are not whole: {reason}. `matrixkv inspect {} --rows` prints what can be read",
             path(STORE_FILE).display()
-        )
+        ))
     };
     let engine =
         open(reader, &path(STORE_FILE)).map_err(not_intact)?.ok_or_else(|| not_intact(missing_file_error(STORE_FILE)))?;
     let prophet = open(reader, &path(PROPHET_FILE)).map_err(not_intact)?;
-    let (record, address_book, ..) = data_dir::read_metadata(&engine).map_err(|error| not_intact(error_text(error)))?;
+    let (record, address_book, ..) = data_dir::read_metadata(&engine).map_err(|error| not_intact(error.into()))?;
     let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
-    fencing_errors::ensure_not_fenced(config, fencing_errors::saved_fence_reason(config, &address_book, last))
-        .map_err(error_text)?;
-    let mut record = data_dir::record_for_start(env, config, ClusterVersion::BUILD, record).map_err(error_text)?;
+    fencing_errors::ensure_not_fenced(config, fencing_errors::saved_fence_reason(config, &address_book, last))?;
+    let mut record = data_dir::record_for_start(env, config, ClusterVersion::BUILD, record)?;
     if matches!(record.membership, Membership::Member(_)) && prophet.is_none() {
         return Err(not_intact(missing_file_error(PROPHET_FILE)));
     }
@@ -109,44 +130,44 @@ pub async fn take_back(
         query_peers(env, config, identity, known, stopped, &mut evidence).await?;
     }
     let permit = lifecycle.authorize_unquarantine(number, &evidence)?;
-    Ok(TakenBack { store: record.store, displaced: files.unquarantine(permit).await.map_err(error_text)? })
+    Ok(TakenBack { store: record.store, displaced: files.unquarantine(permit).await? })
 }
 
-fn error_text(error: impl ToString) -> String {
-    error.to_string()
+fn rejected(reason: String) -> TakeBackError {
+    Rejection(reason).into()
 }
 
-fn missing_file_error(name: &str) -> String {
-    format!("{name} is missing")
+fn missing_file_error(name: &str) -> TakeBackError {
+    rejected(format!("{name} is missing"))
 }
 
 /// Opens the engine at `path`, or returns `None` if the file does not exist.
-fn open(reader: &dyn Disk, path: &Path) -> Result<Option<Engine>, String> {
+fn open(reader: &dyn Disk, path: &Path) -> Result<Option<Engine>, TakeBackError> {
     match reader.open(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        _ => Engine::open(reader, path).map(Some).map_err(error_text),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        _ => Ok(Some(Engine::open(reader, path)?)),
     }
 }
 
-fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result<(), String> {
-    let mut scrub = scrub.map_err(error_text)?;
+fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result<(), TakeBackError> {
+    let mut scrub = scrub?;
     while !scrub.is_done() {
-        if let Some(shard) = scrub.step(engine.view(), STEP_BYTES).map_err(error_text)?.stats_mismatch {
-            return Err(format!("the rows of {shard} do not match their checksum"));
+        if let Some(shard) = scrub.step(engine.view(), STEP_BYTES)?.stats_mismatch {
+            return Err(rejected(format!("the rows of {shard} do not match their checksum")));
         }
     }
     match engine.corrupt_value_count() {
         0 => Ok(()),
-        count => Err(format!("{count} values are damaged")),
+        count => Err(rejected(format!("{count} values are damaged"))),
     }
 }
 
 /// Describes the store or Prophet member that the node has become with the files that it created after the quarantine.
 /// Returns `None` if it has not rejoined.
-fn local_successor(reader: &dyn Disk, dir: &Path) -> Result<Option<String>, String> {
-    let unknown = |reason: String| format!("the node may have joined the cluster again with its present files: {reason}");
+fn local_successor(reader: &dyn Disk, dir: &Path) -> Result<Option<String>, TakeBackError> {
+    let unknown = |reason: TakeBackError| rejected(format!("the node may have joined the cluster again with its present files: {reason}"));
     let Some(engine) = open(reader, &dir.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
-    match data_dir::read_metadata(&engine).map_err(|error| unknown(error_text(error)))?.0 {
+    match data_dir::read_metadata(&engine).map_err(|error| unknown(error.into()))?.0 {
         Some(record) if !record.store.is_none() => Ok(Some(record.store.to_string())),
         Some(record) if record.membership != Membership::None => Ok(Some("a new member of Prophet".into())),
         _ => Ok(None),
@@ -162,7 +183,7 @@ async fn query_peers(
     mut known: PeerNames,
     stopped: &[String],
     evidence: &mut UnquarantineEvidence,
-) -> Result<(), String> {
+) -> Result<(), TakeBackError> {
     let client = OfflineClient::connect(env, config, own.cluster).await?;
     let mut queried = BTreeSet::from([config.addr_advertise_client.clone()]);
     let mut responded = BTreeSet::new();
@@ -190,7 +211,7 @@ async fn query_peers(
         return Ok(());
     }
     if let Some(name) = stopped.iter().find(|name| known.iter().all(|(at, other)| ![at, other].contains(name))) {
-        return Err(format!("--stopped: there is no other node {name:?}, only {:?}", Vec::from_iter(known.values())));
+        return Err(rejected(format!("--stopped: there is no other node {name:?}, only {:?}", Vec::from_iter(known.values()))));
     }
     for (address, name) in &known {
         let response = if responded.contains(address) {

@@ -52,7 +52,7 @@ impl Gateway {
 
     /// Returns whether this node can serve at least one shard.
     pub async fn can_serve(&self) -> bool {
-        self.router.ready().is_ok() && self.router.check_service().await.problem.is_none()
+        self.router.is_ready() && self.router.check_service().await.problem.is_none()
     }
 
     /// Runs all readiness checks. With `is_strict`, the node must also have rejoined its cluster since it started.

@@ -440,7 +440,8 @@ impl Dispatcher {
                     let context = self.context.clone();
                     let snapshots = self.consistent_snapshots.clone();
                     self.context.env.spawn("share a cut", async move {
-                        let response = Response::SharedSnapshot(snapshots.await_hosted_snapshot(needed).await);
+                        let shared = snapshots.await_hosted_snapshot(needed).await;
+                        let response = Response::SharedSnapshot(shared.map_err(|error| error.to_string()));
                         context.network.reply(&via, Body::Response { call, response });
                     });
                 }

@@ -13,6 +13,7 @@ use matrixkv_base::{config::Config, planted};
 
 use crate::{
     context::Context,
+    error::{Error, unavailable},
     router::{BootstrapStatus, fetch_bootstrap_status},
 };
 
@@ -22,7 +23,7 @@ pub(super) const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(4);
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 
 /// A peer's response, or the reason why it did not respond.
-pub(super) type PeerPollResult = Result<BootstrapStatus, String>;
+pub(super) type PeerPollResult = Result<BootstrapStatus, Error>;
 
 /// The next step for a Prophet node with an empty data directory.
 #[derive(Debug, PartialEq, Eq)]
@@ -83,7 +84,7 @@ impl PeerPoller {
         let timeout = self.timeout;
         let responses = context.config.prophet.external_etcd.iter().map(async |url| {
             let response = fetch_bootstrap_status(&context.env, url, timeout).await;
-            response.map_err(|reason| format!("{url} does not answer ({reason})"))
+            response.map_err(|reason| unavailable(format!("{url} does not answer ({reason})")))
         });
         let responses = join_all(responses).await;
         self.adapt_timeout(context.env.now().since(began), &responses);
@@ -117,7 +118,7 @@ pub(super) fn decide(host: &str, peers: &[String], responses: &[PeerPollResult])
         BootstrapDespiteSilentPeer,
         return if peers[0] == host { BootstrapDecision::Bootstrap } else { BootstrapDecision::Join }
     );
-    let silent: Vec<_> = responses.iter().filter_map(|response| response.clone().err()).collect();
+    let silent: Vec<_> = responses.iter().filter_map(|response| response.as_ref().err()).map(Error::to_string).collect();
     if !silent.is_empty() {
         return wait(silent.join(", and "));
     }
@@ -166,8 +167,8 @@ mod tests {
     #[test]
     fn the_timeout_grows_while_peers_miss_it_and_none_has_a_cluster() {
         let mut poller = PeerPoller::new();
-        let silent = || Err("no answer in time".into());
-        poller.adapt_timeout(Duration::from_millis(1), &[Err("connection refused".into())]);
+        let silent = || Err(unavailable("no answer in time"));
+        poller.adapt_timeout(Duration::from_millis(1), &[Err(unavailable("connection refused"))]);
         assert_eq!(poller.timeout, RESPONSE_TIMEOUT_MIN);
         for seconds in [8, 16, 32, 32] {
             poller.adapt_timeout(poller.timeout, &[silent()]);
@@ -184,7 +185,7 @@ mod tests {
         assert_eq!(of_first(Ok(empty("c"))), BootstrapDecision::Bootstrap);
         assert_eq!(of_first(Ok(BootstrapStatus { cluster_id: 7, ..empty("c") })), BootstrapDecision::Join);
         for (last, cause) in [
-            (Err("c is silent".into()), "c is silent"),
+            (Err(unavailable("c is silent")), "c is silent"),
             (Ok(BootstrapStatus { peers: peers[1..].to_vec(), ..empty("c") }), "has the peers"),
             (Ok(BootstrapStatus { had_cluster: true, ..empty("c") }), "damaged files"),
             (Ok(empty("b")), "the address of c"),

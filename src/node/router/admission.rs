@@ -23,6 +23,7 @@ use matrixkv_env::within;
 use tokio::sync::oneshot;
 
 use super::Router;
+use crate::error::{Cause, Error};
 
 /// Maximum bytes of costly requests (scan pages and large writes) that a node has in flight to one nearby store. Reads
 /// and writes each have this budget.
@@ -175,14 +176,14 @@ pub(super) fn cost(op: &Op) -> Option<u64> {
 
 impl Router {
     /// Waits until a request of `cost` bytes is admitted by the queue for `queue_key`. `remaining` is the time until
-    /// the request's deadline. Returns an overload message if the wait times out.
+    /// the request's deadline. Fails as overloaded if the wait times out.
     pub(super) async fn admit(
         &self,
         queue_key: AdmissionQueueKey,
         origin: RequestOrigin,
         cost: u64,
         remaining: Duration,
-    ) -> Result<AdmissionPermit, String> {
+    ) -> Result<AdmissionPermit, Error> {
         let steps = self.round_trip(queue_key.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_STEP) as u64;
         let budget = IN_FLIGHT_BYTES_MAX.get() * (1 + steps);
         planted!(AdmitAll, let budget = u64::MAX);
@@ -192,7 +193,7 @@ impl Router {
         }
         probe!(Overload, "a costly request waits for its turn");
         let kinds = if queue_key.1 { "scans" } else { "long writes" };
-        let refusal = || format!("overloaded: too many {kinds} wait for {}", queue_key.0);
+        let refusal = || Error::new(Cause::Overloaded, format!("overloaded: too many {kinds} wait for {}", queue_key.0));
         within(&self.env, ADMISSION_WAIT_MAX.min(remaining / 2), permit).await.and_then(Result::ok).ok_or_else(refusal)
     }
 }

@@ -11,6 +11,8 @@ use matrixkv_client::http::{Answer, Connection, reason};
 use matrixkv_env::{Platform, within};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use crate::error::{Error, unavailable};
+
 /// Prophet's membership, as returned by `GET /members`. Empty until the responding node belongs to a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "DiscoveryJson", from = "DiscoveryJson")]
@@ -75,7 +77,7 @@ pub struct BootstrapStatus {
 }
 
 /// Fetches Prophet's membership from the member at `url` (`http://host:port`).
-pub async fn fetch_members(env: &Platform, url: &str, timeout: Duration) -> Result<DiscoveredMembers, String> {
+pub async fn fetch_members(env: &Platform, url: &str, timeout: Duration) -> Result<DiscoveredMembers, Error> {
     parse(&get(env, url, "/members", timeout).await?)
 }
 
@@ -84,24 +86,24 @@ pub(crate) async fn fetch_bootstrap_status(
     env: &Platform,
     url: &str,
     timeout: Duration,
-) -> Result<BootstrapStatus, String> {
+) -> Result<BootstrapStatus, Error> {
     parse(&get(env, url, "/founding", timeout).await?)
 }
 
-async fn get(env: &Platform, url: &str, path: &str, timeout: Duration) -> Result<Answer, String> {
-    let address = host_port(url).map_err(|error| error.to_string())?;
+async fn get(env: &Platform, url: &str, path: &str, timeout: Duration) -> Result<Answer, Error> {
+    let address = host_port(url).map_err(|error| unavailable(error.to_string()))?;
     let request = async {
         let mut connection = Connection::open(env, &address).await?;
         connection.request("GET", path, &[]).await
     };
-    within(env, timeout, request).await.ok_or("no answer in time")?.map_err(|error| error.to_string())
+    within(env, timeout, request).await.ok_or_else(|| unavailable("no answer in time"))?.map_err(|error| unavailable(error.to_string()))
 }
 
-fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, String> {
+fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, Error> {
     if response.status != 200 {
-        return Err(format!("{:.400}", reason(response.status, &response.body).escape_debug().to_string()));
+        return Err(unavailable(format!("{:.400}", reason(response.status, &response.body).escape_debug().to_string())));
     }
-    serde_json::from_slice(&response.body).map_err(|error| error.to_string())
+    serde_json::from_slice(&response.body).map_err(|error| unavailable(error.to_string()))
 }
 
 impl From<DiscoveredMembers> for DiscoveryJson {

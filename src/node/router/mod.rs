@@ -84,7 +84,7 @@ use successor::{LEADER_SEARCH_DELAY, LeaderQueryLimiter};
 pub use crate::status::ReadinessCheck;
 use crate::{
     Keyspaces,
-    error::{Cause, Error},
+    error::{Cause, Error, unavailable},
     status::NodeStatus,
 };
 
@@ -537,7 +537,7 @@ impl Router {
             (retry_state.queue_time, remaining) = (now.since(started_at), remaining.saturating_sub(now.since(started_at)));
             match admitted {
                 Ok(admitted) => permit = Some(admitted),
-                Err(reason) => return AttemptOutcome::Failed(Error::new(Cause::Overloaded, reason)),
+                Err(error) => return AttemptOutcome::Failed(error),
             }
         }
         // A write's attempt gets all remaining time as long as its store is the leader, because a retry would only
@@ -733,10 +733,6 @@ impl Router {
         let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();
         Some((route, peer, address, recency))
     }
-}
-
-fn unavailable(reason: impl Into<Box<str>>) -> Error {
-    Error::new(Cause::Unavailable, reason)
 }
 
 /// Decides how to continue after a write with an unknown outcome: retry if it is idempotent, and fail otherwise.

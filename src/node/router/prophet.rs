@@ -20,6 +20,7 @@ use super::{
     faults::{DROPPED_MESSAGE, REFUSED_MESSAGE, unknown_outcome_reply},
     relay::RelayClient,
 };
+use crate::error::{Error, prophet_unavailable};
 
 /// Timeout for one Prophet member's response.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(800);
@@ -88,8 +89,8 @@ impl ProphetClient {
     ///
     /// A request with an unknown outcome is retried only if that is harmless. An administrator's command is not
     /// retried: it may have been committed, and another administrator may have overridden it since.
-    pub async fn call(&self, request: ProphetRequest) -> Result<ProphetReply, String> {
-        buggify!(Prophet, "prophet-call-refused", return Err(REFUSED_MESSAGE.into()));
+    pub async fn call(&self, request: ProphetRequest) -> Result<ProphetReply, Error> {
+        buggify!(Prophet, "prophet-call-refused", return Err(prophet_unavailable(REFUSED_MESSAGE)));
         buggify!(Prophet, "prophet-call-late");
         let mut reason = "no Prophet member is known".to_owned();
         let mut candidates = self.candidates();
@@ -122,7 +123,7 @@ impl ProphetClient {
                         Prophet,
                         "prophet-answer-lost",
                         !request.changes_cluster(),
-                        return Err(DROPPED_MESSAGE.into())
+                        return Err(prophet_unavailable(DROPPED_MESSAGE))
                     );
                     buggify!(Users, "admin-answer-lost", request.changes_cluster(), return Ok(unknown_outcome_reply()));
                     buggify!(Prophet, "prophet-answer-late", reply);
@@ -152,7 +153,7 @@ impl ProphetClient {
         self.set_leader(None);
         // Members may have moved since the address book was written.
         let _ = self.discover().await;
-        Err(self.quorum_loss_message().map_or(reason.clone(), |cause| format!("{cause}: {reason}")))
+        Err(prophet_unavailable(self.quorum_loss_message().map_or(reason.clone(), |cause| format!("{cause}: {reason}"))))
     }
 
     /// Returns an error message if a quorum of Prophet's members is unreachable. The error from the last member tried
@@ -186,7 +187,7 @@ let names = names.join(", ");
 
     /// Fetches Prophet's members from the configured URLs, and returns their addresses. Members of another cluster are
     /// ignored. If this node has no cluster yet and two different clusters respond, discovery fails.
-    async fn discover(&self) -> Result<Vec<String>, String> {
+    async fn discover(&self) -> Result<Vec<String>, Error> {
         let mut reason = "no client URL of a Prophet member is configured".to_owned();
         let mut cluster = self.identity.get().cluster;
         let is_ours = !cluster.is_none();
@@ -210,13 +211,13 @@ let names = names.join(", ");
                     reason = format!("{url} is of another cluster: {} instead of {cluster}", found.cluster);
                     log::warn!(reason, "ignoring the response from a configured client URL");
                     if !is_ours {
-                        return Err(reason);
+                        return Err(prophet_unavailable(reason));
                     }
                 }
                 Err(error) => reason = format!("{url}: {error}"),
             }
         }
-        first.map(|found| self.save_members(found)).ok_or(reason)
+        first.map(|found| self.save_members(found)).ok_or_else(|| prophet_unavailable(reason))
     }
 
     /// Returns whether the discovered Prophet leader is on a removed or lost store. Former members on such stores can

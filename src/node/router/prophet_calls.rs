@@ -7,7 +7,7 @@ use matrixkv_base::{
 };
 
 use super::Router;
-use crate::error::{Cause, Error};
+use crate::error::{Cause, Error, prophet_unavailable};
 
 /// The running and recently finished operators on Prophet's leader, and its recent decisions about stores.
 pub struct KnownOperators {
@@ -25,7 +25,7 @@ impl Router {
         if request.changes_users() {
             self.require_writable()?;
         }
-        check_reply(self.prophet.call(request).await)
+        check_reply(self.prophet.call(request).await?)
     }
 
     /// Sends `request` to Prophet's leader and extracts the result with `extract`, which returns `None` for a reply of
@@ -72,15 +72,15 @@ impl Router {
     }
 }
 
-/// Converts a failed call, a refusal or an unknown outcome into an [`Error`], and passes other replies through.
-pub(super) fn check_reply(reply: Result<ProphetReply, String>) -> Result<ProphetReply, Error> {
+/// Converts a refusal or an unknown outcome into an [`Error`], and passes other replies through.
+pub(super) fn check_reply(reply: ProphetReply) -> Result<ProphetReply, Error> {
     match reply {
-        Ok(ProphetReply::Refused(reason) | ProphetReply::RefusedWithCause(_, reason)) => Err(Error::invalid(reason)),
-        Ok(ProphetReply::Unknown(reason)) => {
+        ProphetReply::Refused(reason) | ProphetReply::RefusedWithCause(_, reason) => Err(Error::invalid(reason)),
+        ProphetReply::Unknown(reason) => {
             Err(Error::unknown(Cause::ProphetUnavailable, format!("{reason}: the command may have been applied")))
         }
-        Ok(ProphetReply::RetryLater(reason)) | Err(reason) => Err(Error::new(Cause::ProphetUnavailable, reason)),
-        Ok(reply) => Ok(reply),
+        ProphetReply::RetryLater(reason) => Err(prophet_unavailable(reason)),
+        reply => Ok(reply),
     }
 }
 

@@ -128,7 +128,7 @@ impl Router {
         let (sees_no_boundary, reason) = match self.prophet.call(ProphetRequest::MayMerge(key.to_vec())).await {
             Ok(ProphetReply::RefusedWithCause(ProphetRefusal::NoBoundary, reason)) => (true, reason),
             Ok(ProphetReply::Refused(reason)) => (false, reason),
-            reply => return expect_accepted(check_reply(reply)?),
+            reply => return expect_accepted(check_reply(reply?)?),
         };
         let range = KeyRange { start: key.to_vec(), end: Vec::new() };
         let page = self.page(RequestOrigin::default(), range, 1, 1, ScanDetail::Values).await?;

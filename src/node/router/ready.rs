@@ -110,7 +110,7 @@ impl Router {
             }
             routes.get(rng.below(routes.len().max(1) as u64) as usize).map(|route| route.shard.range.start.clone())
         };
-        self.ready().is_ok() && self.send(read_of_first_key(start.unwrap_or_default())).await.is_ok()
+        self.is_ready() && self.send(read_of_first_key(start.unwrap_or_default())).await.is_ok()
     }
 
     /// Returns whether this node has no evidence of contact with the rest of the cluster. Sends no message.
@@ -142,10 +142,9 @@ impl Router {
         self.election_timeout
     }
 
-    /// Succeeds if this node can route requests, and otherwise returns the first required check's problem.
-    pub fn ready(&self) -> Result<(), String> {
-        let mut missing = self.readiness_checks().into_iter().filter(|check| check.is_required);
-        missing.find_map(|check| check.problem).map_or(Ok(()), Err)
+    /// Returns whether this node can route requests, which means that it passes all required readiness checks.
+    pub fn is_ready(&self) -> bool {
+        !self.readiness_checks().iter().any(ReadinessCheck::fails)
     }
 }
 

@@ -106,10 +106,10 @@ impl HeartbeatClient {
                 Ok(other) => log::warn!(?other, "Prophet sent a reply of an unexpected type"),
                 Err(reason) if self.context.env.now() >= warn_at => {
                     let hint = peer_list::not_a_member_hint(&self.context.config).unwrap_or_default();
-                    log::warn!(reason, "this node cannot register with Prophet yet, and keeps trying{hint}");
+                    log::warn!(reason = reason.to_string(), "this node cannot register with Prophet yet, and keeps trying{hint}");
                     warn_at = self.context.env.now() + WARNING_INTERVAL;
                 }
-                Err(reason) => log::debug!(reason, "not registered yet"),
+                Err(reason) => log::debug!(reason = reason.to_string(), "not registered yet"),
             }
             let pause = self.context.env.rng().jitter(REGISTER_RETRY_DELAY);
             self.context.env.sleep(pause).await;
@@ -195,7 +195,7 @@ impl HeartbeatClient {
                 match &response {
                     Ok(_) => log::info!("Prophet answers again"),
                     Err(reason) => {
-                        log::warn!(reason, "Prophet does not answer: data are served, and nothing is repaired or moved")
+                        log::warn!(reason = reason.to_string(), "Prophet does not answer: data are served, and nothing is repaired or moved")
                     }
                 }
             }

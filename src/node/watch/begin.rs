@@ -106,7 +106,7 @@ impl Watches {
             WatchStart::Now(range) => (range, false),
             WatchStart::List(range) => (range, true),
             WatchStart::Resume(mut token, abridged) => {
-                let issuer = TokenIssuer::from_cluster_field(token.cluster, cluster).map_err(Error::invalid)?;
+                let issuer = TokenIssuer::from_cluster_field(token.cluster, cluster)?;
                 if let Some(abridged) = abridged {
                     let mut current = Vec::new();
                     for range in

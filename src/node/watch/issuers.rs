@@ -23,6 +23,7 @@ use matrixkv_base::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Watches;
+use crate::error::Error;
 
 /// The bits of a resume token's `cluster` field that hold the cluster id. The remaining bits identify the node
 /// incarnation that issued the token. The two share a field because released clients decode and re-encode tokens, so a
@@ -51,13 +52,13 @@ impl TokenIssuer {
 
     /// Extracts the issuer from a token's `cluster` field, or returns `None` if the field holds only the cluster id.
     /// Fails if the token belongs to a cluster other than `own`.
-    pub fn from_cluster_field(cluster: u64, own: ClusterId) -> Result<Option<TokenIssuer>, String> {
+    pub fn from_cluster_field(cluster: u64, own: ClusterId) -> Result<Option<TokenIssuer>, Error> {
         if cluster == own.0 {
             Ok(None)
         } else if cluster & HAS_ISSUER == 0 {
-            Err(format!("the token belongs to cluster {cluster}, but this is cluster {}", own.0))
+            Err(Error::invalid(format!("the token belongs to cluster {cluster}, but this is cluster {}", own.0)))
         } else if cluster & CLUSTER_BITS != own.0 & CLUSTER_BITS {
-            Err(format!("the token belongs to another cluster, but this is cluster {}", own.0))
+            Err(Error::invalid(format!("the token belongs to another cluster, but this is cluster {}", own.0)))
         } else {
             Ok(Some(TokenIssuer(cluster & !CLUSTER_BITS)))
         }

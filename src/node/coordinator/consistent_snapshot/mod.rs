@@ -38,7 +38,7 @@ use shard_views::{ConsistentSnapshotCache, ShardViewLocations};
 use shared::SnapshotHostState;
 
 use crate::{
-    error::{Cause, Error},
+    error::{Cause, Error, unavailable},
     router::Router,
 };
 
@@ -148,11 +148,11 @@ impl ConsistentSnapshotCoordinator {
 
     /// Sleeps before the next snapshot attempt. Fails with `reason`, the last attempt's error, if the next one could
     /// not finish before `deadline`.
-    async fn back_off(&self, backoff: &mut Backoff, deadline: Instant, reason: &str) -> Result<(), Error> {
+    async fn back_off(&self, backoff: &mut Backoff, deadline: Instant, reason: &Error) -> Result<(), Error> {
         let wait = self.router.rng().jitter(backoff.next_delay());
         if self.router.env().now() + wait + self.shortest_pause() >= deadline {
             let reason = format!("the consistent snapshot of all shards has timed out: {reason}");
-            return Err(Error::new(Cause::Unavailable, reason));
+            return Err(unavailable(reason));
         }
         self.router.env().sleep(wait).await;
         Ok(())
@@ -165,12 +165,12 @@ impl ConsistentSnapshotCoordinator {
         user: &str,
         is_admin: bool,
         deadline: Instant,
-    ) -> Result<ConsistentSnapshotId, String> {
+    ) -> Result<ConsistentSnapshotId, Error> {
         let snapshot = ConsistentSnapshotId::new(self.router.rng().id(), user);
         let attempt =
             match self.pause_and_resume(snapshot, |length| ConsistentSnapshotStep::Pause(length, is_admin)).await {
                 Ok(attempt) => attempt,
-                Err(PauseRefusal::RetryLater(reason)) => return Err(reason),
+                Err(PauseRefusal::RetryLater(reason)) => return Err(unavailable(reason)),
                 Err(PauseRefusal::UseShared) => return self.copy_shared(needed, user, is_admin, deadline).await,
             };
         let is_complete = attempt.shard_views.covers(needed);
@@ -178,7 +178,7 @@ impl ConsistentSnapshotCoordinator {
         if !is_complete {
             let reason = attempt.incomplete_reason();
             self.send_in_background(attempt.stores, snapshot, ConsistentSnapshotStep::Release);
-            return Err(reason);
+            return Err(unavailable(reason));
         }
         lock(&self.cache).insert(snapshot, attempt.shard_views, self.router.env().now());
         Ok(snapshot)
@@ -220,7 +220,7 @@ impl ConsistentSnapshotCoordinator {
         match shard_views.find(key) {
             Some((_, address)) => Ok(address.clone()),
             None if have_all_responded => Err(expired_error()),
-            None => Err(Error::new(Cause::Unavailable, "a store that may hold this part of the snapshot does not respond")),
+            None => Err(unavailable("a store that may hold this part of the snapshot does not respond")),
         }
     }
 
@@ -232,8 +232,8 @@ impl ConsistentSnapshotCoordinator {
     ) -> Result<ConsistentSnapshotReply, Error> {
         let address = self.locate_key(snapshot, key).await?;
         match self.call_store(&address, snapshot, step, self.router.deadline()).await {
-            None => Err(Error::new(Cause::Unavailable, "the store that holds this part of the snapshot does not respond")),
-            Some(ConsistentSnapshotReply::RetryLater(reason)) => Err(Error::new(Cause::Unavailable, reason)),
+            None => Err(unavailable("the store that holds this part of the snapshot does not respond")),
+            Some(ConsistentSnapshotReply::RetryLater(reason)) => Err(unavailable(reason)),
             Some(ConsistentSnapshotReply::Lost(reason)) => Err(Error::new(Cause::ValueLost, reason)),
             Some(ConsistentSnapshotReply::NotFound) => Err(expired_error()),
             Some(ConsistentSnapshotReply::StampedPage(page, stamp)) => {

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use super::{
     ConsistentSnapshotCoordinator, PauseRefusal, RETRY_DELAY_MAX, RETRY_DELAY_MIN, STEP_TIMEOUT, ShardViewLocations,
 };
-use crate::error::Error;
+use crate::error::{Error, unavailable};
 
 /// Maximum number of scans that can wait at one node for the next consistent snapshot, which they will all share.
 const WAITING_SCANS_MAX: usize = 1 << 16;
@@ -40,7 +40,7 @@ const REFUSED_PAUSE_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// A scan that is waiting for the next consistent snapshot, which it will share with the other waiting scans.
 struct WaitingScan {
     needed: KeyRange,
-    reply: oneshot::Sender<Result<SharedSnapshot, String>>,
+    reply: oneshot::Sender<Result<SharedSnapshot, Error>>,
 }
 
 /// A shared snapshot that is in use, with its reader count.
@@ -118,7 +118,7 @@ impl ConsistentSnapshotCoordinator {
         host: Option<String>,
         needed: &KeyRange,
         deadline: Instant,
-    ) -> Result<SharedSnapshotHandle, String> {
+    ) -> Result<SharedSnapshotHandle, Error> {
         let (sender, receiver) = oneshot::channel();
         let coordinator = self.clone();
         let needed = needed.clone();
@@ -135,14 +135,14 @@ impl ConsistentSnapshotCoordinator {
             }));
         });
         let timeout = deadline.since(self.router.env().now());
-        within(self.router.env(), timeout, receiver).await.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_message()))
+        within(self.router.env(), timeout, receiver).await.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_error()))
     }
 
-    async fn call_host(&self, address: &str, needed: KeyRange) -> Result<SharedSnapshot, String> {
+    async fn call_host(&self, address: &str, needed: KeyRange) -> Result<SharedSnapshot, Error> {
         let timeout = self.router.deadline() + self.longest_cooldown() + STEP_TIMEOUT;
         match self.router.call_while_responsive(address, Request::AcquireSharedSnapshot(needed), timeout).await {
-            Ok(Response::SharedSnapshot(shared)) => shared,
-            _ => Err(format!("the node at {address}, which takes the snapshots for scans, does not answer")),
+            Ok(Response::SharedSnapshot(shared)) => shared.map_err(unavailable),
+            _ => Err(unavailable(format!("the node at {address}, which takes the snapshots for scans, does not answer"))),
         }
     }
 
@@ -154,7 +154,7 @@ impl ConsistentSnapshotCoordinator {
         user: &str,
         is_admin: bool,
         deadline: Instant,
-    ) -> Result<ConsistentSnapshotId, String> {
+    ) -> Result<ConsistentSnapshotId, Error> {
         let handle = self.request_from_host(self.choose_snapshot_host(), needed, deadline).await?;
         let snapshot = ConsistentSnapshotId::new(self.router.rng().id(), user);
         let (stores, _) = self.stores_to_pause_and_skip();
@@ -170,17 +170,17 @@ impl ConsistentSnapshotCoordinator {
             return Ok(snapshot);
         }
         self.send_in_background(stores, snapshot, ConsistentSnapshotStep::Release);
-        Err(refusal.unwrap_or_else(|| "a store has lost its part of the snapshot, or does not answer".into()))
+        Err(unavailable(refusal.as_deref().unwrap_or("a store has lost its part of the snapshot, or does not answer")))
     }
 
     /// Waits, on behalf of one reader, for the next snapshot that this node takes for scans to share. The reader must
     /// call [`Self::release_shared`] afterwards.
-    pub async fn await_hosted_snapshot(&self, needed: KeyRange) -> Result<SharedSnapshot, String> {
+    pub async fn await_hosted_snapshot(&self, needed: KeyRange) -> Result<SharedSnapshot, Error> {
         let (reply, receiver) = oneshot::channel();
         let was_running = {
             let mut host = lock(&self.host_state);
             if host.waiting.len() >= WAITING_SCANS_MAX {
-                return Err(format!("{WAITING_SCANS_MAX} scans are already waiting for a snapshot"));
+                return Err(unavailable(format!("{WAITING_SCANS_MAX} scans are already waiting for a snapshot")));
             }
             host.waiting.push(WaitingScan { needed, reply });
             std::mem::replace(&mut host.is_task_running, true)
@@ -189,7 +189,7 @@ impl ConsistentSnapshotCoordinator {
             self.router.env().spawn("take shared cuts", self.clone().serve_waiting_scans());
         }
         let shared = within(self.router.env(), self.router.deadline() + self.longest_cooldown(), receiver).await;
-        shared.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_message()))
+        shared.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_error()))
     }
 
     /// Releases one reader's reference to a shared snapshot. After the last one, the stores free the snapshot.
@@ -289,10 +289,10 @@ impl ConsistentSnapshotCoordinator {
 
 fn fail_waiters(waiters: Vec<WaitingScan>, reason: &str) {
     for waiter in waiters {
-        let _ = waiter.reply.send(Err(reason.to_owned()));
+        let _ = waiter.reply.send(Err(unavailable(reason)));
     }
 }
 
-fn cooldown_message() -> String {
-    "a store has just paused for another cut, or is slow".into()
+fn cooldown_error() -> Error {
+    unavailable("a store has just paused for another cut, or is slow")
 }

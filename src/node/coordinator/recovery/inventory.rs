@@ -8,7 +8,10 @@ use matrixkv_base::{
     wire::{ClusterKnowledge, Inventory, MemberInfo, ProphetReply, Response, StoreInfo, StoreState},
 };
 
-use crate::router::CallError;
+use crate::{
+    error::{Error, prophet_unavailable},
+    router::CallError,
+};
 
 /// What a recovery has learned from all nodes that responded: their replicas, and the stores and shards that they know.
 #[derive(Default)]
@@ -79,9 +82,9 @@ impl ClusterInventory {
 
     /// Finalizes the inventory after the last response. Fails with the reason if a Prophet member may not know all
     /// stores yet.
-    pub fn finish(mut self) -> Result<ClusterInventory, String> {
+    pub fn finish(mut self) -> Result<ClusterInventory, Error> {
         self.mark_replaced_stores_lost();
-        self.incomplete_reason.take().map_or(Ok(self), Err)
+        self.incomplete_reason.take().map(prophet_unavailable).map_or(Ok(self), Err)
     }
 
     fn add(&mut self, Inventory { store, replicas, mut knowledge }: Inventory) {

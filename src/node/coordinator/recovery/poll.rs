@@ -49,7 +49,7 @@ pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<Cluster
         }
         // Save the discovered stores, because an administrator may have to refer to one that this node did not know.
         router.address_book().update_from_prophet(inventory.knowledge.stores.clone(), Vec::new());
-        inventory.finish().map_err(|reason| Error::new(Cause::ProphetUnavailable, reason))
+        inventory.finish()
     })
 }
 

@@ -33,6 +33,23 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// waits for its client to read.
 const ROUND_BYTES: usize = 1 << 20;
 
+/// The reason why a watcher was not created. The client receives the message as the cancel reason.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+enum CreateError {
+    #[error("{}", Error::from(Cause::Compacted))]
+    NegativeRevision,
+    #[error("mvcc: watcher range is empty")]
+    EmptyRange,
+    #[error("matrixkv: the key is too long (limits.key-bytes-max)")]
+    KeyTooLong,
+    #[error("matrixkv: the watch has a negative id or an unknown filter")]
+    InvalidIdOrFilter,
+    #[error("mvcc: duplicate watch ID provided on the WatchStream")]
+    DuplicateId,
+    #[error("matrixkv: this node has too many watchers (limits.watchers-max)")]
+    TooManyWatchers,
+}
+
 /// The server side of one watch stream. Each call of [`Self::run_round`] turns the next rows of the keyspace's log into
 /// responses for the stream's watchers.
 pub(crate) struct WatchStream<'a> {
@@ -137,8 +154,8 @@ impl<'a> WatchStream<'a> {
     /// starts after `head`.
     pub fn create(&mut self, request: WatchCreateRequest, head: &Head) {
         self.cancel_if_replaced(head);
-        if let Err(cancel_reason) = self.add(request, head) {
-            self.refuse(cancel_reason, head);
+        if let Err(error) = self.add(request, head) {
+            self.refuse(error.to_string(), head);
         }
     }
 
@@ -159,25 +176,25 @@ impl<'a> WatchStream<'a> {
         self.progress_request = Some(revision);
     }
 
-    /// Validates `request` and adds the watcher. An error is the cancel reason to send to the client.
-    fn add(&mut self, mut request: WatchCreateRequest, head: &Head) -> Result<(), String> {
+    /// Validates `request` and adds the watcher.
+    fn add(&mut self, mut request: WatchCreateRequest, head: &Head) -> Result<(), CreateError> {
         let cache = self.cache;
         if request.start_revision < 0 {
-            return Err(Error::from(Cause::Compacted).to_string());
+            return Err(CreateError::NegativeRevision);
         }
         let key = if request.key.is_empty() { &[0][..] } else { &request.key };
-        let range = key_range(key, &request.range_end).ok_or("mvcc: watcher range is empty")?;
+        let range = key_range(key, &request.range_end).ok_or(CreateError::EmptyRange)?;
         if range.start.len().max(range.end.len()) > cache.limits().key_bytes {
-            return Err("matrixkv: the key is too long (limits.key-bytes-max)".into());
+            return Err(CreateError::KeyTooLong);
         }
         if request.watch_id < 0 || request.filters.iter().any(|filter| ![PUT, DELETE].contains(filter)) {
-            return Err("matrixkv: the watch has a negative id or an unknown filter".into());
+            return Err(CreateError::InvalidIdOrFilter);
         }
         if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
-            return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
+            return Err(CreateError::DuplicateId);
         }
         let _permit =
-            cache.shared.watcher_permit().ok_or("matrixkv: this node has too many watchers (limits.watchers-max)")?;
+            cache.shared.watcher_permit().ok_or(CreateError::TooManyWatchers)?;
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).expect("an unused watch id exists");
