@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Result, bail};
 use matrixkv_base::types::{Instant, Rng};
 use matrixkv_client::{
     Failure,
@@ -77,7 +78,7 @@ pub(super) async fn bench(env: &Platform, nodes: &[String], options: BenchOption
     let before = match count_shards(env, nodes).await {
         Ok(shards) => shards,
         Err(error) => {
-            eprintln!("matrixkv: {error}");
+            eprintln!("matrixkv: {error:#}");
             return CommandStatus::Failed;
         }
     };
@@ -124,12 +125,12 @@ async fn poll_splits(
     (splits, known)
 }
 
-async fn count_shards(env: &Platform, nodes: &[String]) -> Result<usize, String> {
+async fn count_shards(env: &Platform, nodes: &[String]) -> Result<usize> {
     match send_request(env, nodes, "GET", "/shards", &[]).await {
         // Skip decoding the shards: only their count matters, and the work would distort the clients' latencies.
         Ok(Answer { status: 200, body, .. }) => Ok(decode::<Shards<IgnoredAny>>(&body)?.all().len()),
-        Ok(Answer { status, .. }) => Err(format!("GET /shards failed with status {status}")),
-        Err(error) => Err(error.to_string()),
+        Ok(Answer { status, .. }) => bail!("GET /shards failed with status {status}"),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -3,6 +3,8 @@
 //! The `csv` crate treats an unclosed quote as a field that extends to the end of the file. A load would then silently
 //! lose all remaining keys, so this parser rejects such a file.
 
+use anyhow::{Result, bail};
+
 /// The parser's state within the current field.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum FieldState {
@@ -25,7 +27,7 @@ pub(super) struct CsvRecord {
 impl CsvRecord {
     /// Parses one line, including its terminator. Returns the record's fields, or `None` if a quoted field continues on
     /// the next line.
-    pub fn push(&mut self, line: &str, separator: char) -> Result<Option<Vec<String>>, String> {
+    pub fn push(&mut self, line: &str, separator: char) -> Result<Option<Vec<String>>> {
         for letter in line.chars() {
             self.state = match (self.state, letter) {
                 (FieldState::Quoted, '"') => FieldState::AfterQuote,
@@ -34,7 +36,7 @@ impl CsvRecord {
                 (_, '\r' | '\n') => break,
                 _ if letter == separator => self.end_field(),
                 (FieldState::AfterQuote, _) => {
-                    return Err("text follows a closing quote; a quote within quotes is \"\"".into());
+                    bail!("text follows a closing quote; a quote within quotes is \"\"");
                 }
                 (FieldState::Start | FieldState::Unquoted, _) => self.push_char(letter, FieldState::Unquoted),
             };

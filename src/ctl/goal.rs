@@ -101,11 +101,8 @@ pub(super) struct AdminClient<'a> {
 }
 
 impl AdminClient<'_> {
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
-        self.fetch(path).await.map_err(|error| error.message)
-    }
-
-    async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T, FetchError> {
+    /// Sends `GET path`, and decodes the JSON response.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, FetchError> {
         fetch_json(self.env, self.nodes, path).await
     }
 
@@ -113,7 +110,7 @@ impl AdminClient<'_> {
     pub async fn check_goal(&self, goal: &Goal) -> Result<Option<String>, FetchError> {
         match goal {
             Goal::SplitAt { key } => {
-                let known: Shards = self.fetch("/shards").await?;
+                let known: Shards = self.get("/shards").await?;
                 let Some(shard) = known.all().iter().find(|shard| shard.range.begins_at(key)) else {
                     return Ok(Some(format!("no shard begins at {key:?}")));
                 };
@@ -122,7 +119,7 @@ impl AdminClient<'_> {
                 Ok(explanation.err().map(|error| format!("Prophet does not know the new shard yet: {error}")))
             }
             Goal::MergedAt { key } => {
-                let known: Shards = self.fetch("/shards").await?;
+                let known: Shards = self.get("/shards").await?;
                 let is_merged = !has_gap(&known) && !known.all().iter().any(|shard| shard.range.begins_at(key));
                 Ok((!is_merged).then(|| format!("a shard still begins at {key:?}")))
             }
@@ -142,18 +139,18 @@ impl AdminClient<'_> {
             }
             Goal::StoreEmpty { store } => self.check_drained(store).await,
             Goal::MemberRemoved { member, name } => {
-                let Prophet { members, .. } = self.fetch("/prophet").await?;
+                let Prophet { members, .. } = self.get("/prophet").await?;
                 Ok(members
                     .iter()
                     .any(|known| known.id == *member)
                     .then(|| format!("{name} is still a member of Prophet")))
             }
             Goal::AllShardsAvailable => {
-                if has_gap(&self.fetch("/shards").await?) {
+                if has_gap(&self.get("/shards").await?) {
                     return Ok(Some("some keys are in no shard yet".into()));
                 }
                 let Status { shards_unavailable: unavailable, shards_leaderless: leaderless, .. } =
-                    self.fetch("/status").await?;
+                    self.get("/status").await?;
                 let is_served = (unavailable, leaderless) == (0, 0);
                 Ok((!is_served).then(|| format!("{unavailable} shards lack a majority, {leaderless} others a leader")))
             }
@@ -186,26 +183,26 @@ impl AdminClient<'_> {
 
     /// Returns the first shard that has no leader.
     pub async fn first_leaderless_shard(&self) -> Result<Option<u64>, FetchError> {
-        let known: Shards = self.fetch("/shards").await?;
+        let known: Shards = self.get("/shards").await?;
         let is_led = |shard: &Shard| shard.replicas.iter().any(|replica| replica.role == ReplicaRole::Leader);
         Ok(known.all().iter().find(|shard| !is_led(shard)).map(|shard| shard.shard_id))
     }
 
     /// Returns the IDs of the shards that have a replica on `store`.
     pub async fn shards_on(&self, store: &StoreRef) -> Result<Vec<u64>, FetchError> {
-        let known: Shards = self.fetch("/shards").await?;
+        let known: Shards = self.get("/shards").await?;
         let is_held = |shard: &&Shard| shard.replicas.iter().any(|replica| replica.store_id == store.id);
         Ok(known.all().iter().filter(is_held).map(|shard| shard.shard_id).collect())
     }
 
     /// Returns the entry for `store` in `/stores`.
     async fn store_info(&self, store: &StoreRef) -> Result<Option<cluster::Store>, FetchError> {
-        let Stores { stores, .. } = self.fetch("/stores").await?;
+        let Stores { stores, .. } = self.get("/stores").await?;
         Ok(stores.into_iter().find(|info| info.store_id == store.id))
     }
 
     async fn replica(&self, shard: u64, store: &StoreRef) -> Result<Option<Replica>, FetchError> {
-        let known: Shards = self.fetch("/shards").await?;
+        let known: Shards = self.get("/shards").await?;
         let found = known.find(shard).ok_or_else(|| FetchError::transient(format!("there is no shard {shard}")))?;
         Ok(found.replicas.iter().find(|replica| replica.store_id == store.id).cloned())
     }

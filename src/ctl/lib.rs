@@ -86,8 +86,9 @@ pub mod volatile;
 mod waiting;
 mod watch;
 
-use std::{process::ExitCode, time::Duration};
+use std::{fmt::Display, process::ExitCode, time::Duration};
 
+use anyhow::{Context as _, Error, Result, anyhow, bail};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use matrixkv_backup::Tries;
 use matrixkv_base::text::expand_home;
@@ -168,7 +169,7 @@ pub fn ctl(args: CtlArgs) -> ExitCode {
 }
 
 /// Sets up TLS, the token and the node addresses, and runs the command. An `Err` is a usage error.
-fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
+fn connect_and_run(args: CtlArgs) -> Result<CommandStatus> {
     let tls_files = tls_files(&args)?;
     let tls = match tls_files.clone() {
         Some(files) if args.secret.is_some() => Some(Tls::issue(files.ca, Box::new(Subject::ctl()))?),
@@ -176,8 +177,8 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
         None => None,
     };
     if let CtlCommand::Backup(backup) = &args.command {
-        backup.check_at()?;
-        backup.check_directory()?;
+        backup.check_at().map_err(Error::msg)?;
+        backup.check_directory().map_err(Error::msg)?;
     }
     // For a backup with `--at`, check the destination and then wait for the time of day. Do this before reading the
     // token, since the token's file may be replaced during the wait.
@@ -200,7 +201,7 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
     if let CtlCommand::User { command } = &args.command
         && let Err(error) = command.save_ca(tls_files.as_ref())
     {
-        return Ok(progress::failed(&error));
+        return Ok(operate::report_error(&error));
     }
     let exit_status = crate::runtime().block_on(async move {
         let env = RealEnv::connected(None, tls).into_platform();
@@ -244,21 +245,21 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus, String> {
 }
 
 /// Returns the TLS files that the options specify. With `--secret`, the secret file serves as the CA file.
-fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>, String> {
+fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>> {
     let paths = [&args.secret, &args.ca, &args.cert, &args.private_key];
     match paths.map(|path| path.as_deref().map(expand_home)) {
         [None, None, None, None] => Ok(None),
         [Some(ca), None, None, None] | [None, Some(ca), None, None] => Ok(Some(TlsFiles { ca, own: None })),
         [None, Some(ca), Some(cert), Some(key)] => Ok(Some(TlsFiles { ca, own: Some((cert, key)) })),
-        [Some(_), ..] => Err("--secret excludes --ca, --cert and --key; each may also come from its variable".into()),
-        [None, ..] => Err("--cert and --key must be given together, and require --ca".into()),
+        [Some(_), ..] => bail!("--secret excludes --ca, --cert and --key; each may also come from its variable"),
+        [None, ..] => bail!("--cert and --key must be given together, and require --ca"),
     }
 }
 
 /// Returns the token from `--token`, or else the one in the secret. The secret's token is not used if an address in
 /// `--node` has its own token, nor for health checks, which need none and must keep working after that token has been
 /// rotated.
-fn token(args: &CtlArgs) -> Result<Option<String>, String> {
+fn token(args: &CtlArgs) -> Result<Option<String>> {
     if let Some(given) = &args.token {
         return values::token(given).map(Some);
     }
@@ -273,7 +274,7 @@ fn token(args: &CtlArgs) -> Result<Option<String>, String> {
 
 /// Fails if a node reports a cluster version that is too old for this build. Other errors are ignored: the command runs
 /// into them too, and decides for itself whether to wait or fail.
-async fn check_version(env: &Platform, nodes: &[String]) -> Result<(), String> {
+async fn check_version(env: &Platform, nodes: &[String]) -> Result<()> {
     let request_version =
         async |node: &[String]| (host_of(&node[0]).to_owned(), send_request(env, node, "GET", "/version", &[]).await);
     let mut responses: FuturesUnordered<_> = nodes.chunks(1).map(request_version).collect();
@@ -281,7 +282,7 @@ async fn check_version(env: &Platform, nodes: &[String]) -> Result<(), String> {
         while let Some((host, response)) = responses.next().await {
             if let Ok(Ok(version)) = response.as_ref().map(parse_cluster_version) {
                 return version.ensure_supported().map_err(|old| {
-                    format!(
+                    anyhow!(
                         "{host}: {old}. Until then, use the ctl of the cluster's own release. If the other nodes are \
                          upgraded already, restart only this one"
                     )
@@ -491,8 +492,8 @@ fn print_done(response: Result<Answer, RequestError>, lines: impl Into<RenderedO
     print_response(response, |_: IgnoredAny| lines.into())
 }
 
-fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(body).map_err(|error| format!("this build cannot read the answer: {error}"))
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
+    serde_json::from_slice(body).context("this build cannot read the answer")
 }
 
 /// The hint that is appended to an authentication error.
@@ -533,8 +534,8 @@ fn report_no_response(error: &RequestError) -> CommandStatus {
 }
 
 /// Prints a usage error.
-fn usage_error(message: &str) -> CommandStatus {
-    eprintln!("matrixkv: {message}");
+fn usage_error(error: &(impl Display + ?Sized)) -> CommandStatus {
+    eprintln!("matrixkv: {error:#}");
     CommandStatus::Usage
 }
 

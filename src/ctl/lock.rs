@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Result, ensure};
 use clap::Args;
 use futures_util::{Stream, StreamExt};
 use matrixkv_base::text::printable;
@@ -51,9 +52,10 @@ pub struct LockArgs {
     command: Vec<OsString>,
 }
 
-fn ttl(text: &str) -> Result<Duration, String> {
+fn ttl(text: &str) -> Result<Duration> {
     let ttl = values::duration(text)?;
-    if ttl < Duration::from_secs(1) { Err("the TTL must be at least 1s".into()) } else { Ok(ttl) }
+    ensure!(ttl >= Duration::from_secs(1), "the TTL must be at least 1s");
+    Ok(ttl)
 }
 
 pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: LockArgs) -> CommandStatus {

@@ -1,7 +1,7 @@
 //! The administrative commands of `ctl`. Each sends a request, then waits until the cluster shows the effect or reports
 //! why it does not.
 
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
 
 use matrixkv_base::{planted, text::printable, types::Instant, wire::OperatorOutcome};
 use matrixkv_client::{
@@ -387,7 +387,8 @@ fn report_not_found(message: &str) -> CommandStatus {
     CommandStatus::NotFound
 }
 
-pub(super) fn report_error(message: &str) -> CommandStatus {
-    eprintln!("matrixkv: {}", printable(message));
+/// Prints why the command failed, including the causes of an `anyhow` error.
+pub(super) fn report_error(error: &(impl Display + ?Sized)) -> CommandStatus {
+    eprintln!("matrixkv: {}", printable(&format!("{error:#}")));
     CommandStatus::Failed
 }

@@ -1,5 +1,6 @@
 //! `ctl delete --prefix` and `--end`: deletes a range of keys with one request.
 
+use anyhow::{Result, bail};
 use matrixkv_client::{Client, Keys};
 use matrixkv_env::Platform;
 use serde_json::json;
@@ -24,13 +25,13 @@ pub(super) enum KeysToDelete {
 }
 
 impl KeysToDelete {
-    fn keys(&self) -> Result<Keys, &'static str> {
+    fn keys(&self) -> Result<Keys> {
         // Reject empty bounds, so that an unset shell variable cannot widen the range.
         match self {
-            KeysToDelete::Prefix(prefix) if prefix.is_empty() => Err("an empty prefix would delete all keys"),
+            KeysToDelete::Prefix(prefix) if prefix.is_empty() => bail!("an empty prefix would delete all keys"),
             KeysToDelete::Prefix(prefix) => Ok(Keys::prefix(prefix)),
             KeysToDelete::Between(start, end) if start.is_empty() || end <= start => {
-                Err("KEY must not be empty, and must come before END")
+                bail!("KEY must not be empty, and must come before END")
             }
             KeysToDelete::Between(start, end) => Ok(Keys::range(start, end)),
         }
@@ -77,7 +78,7 @@ struct KeyCount {
 pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> CommandStatus {
     let keys = match range.keys() {
         Ok(keys) => keys,
-        Err(error) => return usage_error(error),
+        Err(error) => return usage_error(&error),
     };
     let deleting = async {
         let count = count(client, range.pages()).await?;

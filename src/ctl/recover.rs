@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use anyhow::{Result, bail};
 use matrixkv_base::{text::printable, types::KeyRange};
 use matrixkv_client::{
     api::{
@@ -103,11 +104,11 @@ impl AdminClient<'_> {
         // Fetch the preview first. The node queries all other nodes for it, so its `/stores` is complete afterwards.
         let preview = match self.preview(wanted).await {
             Ok(preview) => preview,
-            Err(message) => return report_error(&message),
+            Err(error) => return report_error(&error),
         };
         let stores = match self.get("/stores").await {
             Ok(Stores { stores, .. }) => stores,
-            Err(message) => return report_error(&message),
+            Err(error) => return report_error(&error),
         };
         let is_gone = |store: &cluster::Store| matches!(store.state, StoreState::Lost | StoreState::Removed);
         let (mut lost, mut names): (Vec<StoreRef>, Vec<String>) = Default::default();
@@ -142,8 +143,8 @@ impl AdminClient<'_> {
                        never run again with their present data";
             return report_error(message);
         }
-        if let Err(message) = self.give_up(&lost, lost_nodes).await {
-            return report_error(&message);
+        if let Err(error) = self.give_up(&lost, lost_nodes).await {
+            return report_error(&error);
         }
         let exit_status = self.wait_for(Goal::AllShardsAvailable).await;
         // Print the locked keys again: the recovery releases the locks, so no later command can list them.
@@ -152,7 +153,7 @@ impl AdminClient<'_> {
     }
 
     /// Fetches the preview of giving up `wanted`, which the node computes from all remaining nodes.
-    async fn preview(&self, wanted: &[String]) -> Result<Recovery, String> {
+    async fn preview(&self, wanted: &[String]) -> Result<Recovery> {
         let lost = wanted.iter().map(|name| format!("lost={}", utf8_percent_encode(name, NON_ALPHANUMERIC)));
         let path = format!("/recovery?{}", lost.collect::<Vec<_>>().join("&"));
         let deadline = self.env.now() + self.timeout;
@@ -160,7 +161,7 @@ impl AdminClient<'_> {
         let mut first_at = None;
         loop {
             let Answer { status, body, .. } =
-                send_request(self.env, self.nodes, "GET", &path, &[]).await.map_err(|error| error.to_string())?;
+                send_request(self.env, self.nodes, "GET", &path, &[]).await?;
             match status {
                 200 => {
                     let preview = decode(&body)?;
@@ -172,7 +173,7 @@ impl AdminClient<'_> {
                     }
                 }
                 503 if self.env.now() < deadline => report_once(reason(status, &body), &mut reported),
-                _ => return Err(reason(status, &body)),
+                _ => bail!(reason(status, &body)),
             }
             self.env.sleep(POLL_INTERVAL).await;
         }
@@ -180,7 +181,7 @@ impl AdminClient<'_> {
 
     /// Tells Prophet to give up the `lost` stores, and retries until it has accepted. First reports `lost_nodes`: if
     /// Prophet lost its own quorum with them, that makes a surviving member continue alone.
-    async fn give_up(&self, lost: &[StoreRef], lost_nodes: Lost) -> Result<(), String> {
+    async fn give_up(&self, lost: &[StoreRef], lost_nodes: Lost) -> Result<()> {
         let mut commands = vec![("/prophet", json(lost_nodes), None)];
         commands.extend(lost.iter().map(|store| ("/operators", json(Admin::GiveUp { store: store.id }), Some(store))));
         let deadline = self.env.now() + self.timeout;
@@ -195,11 +196,11 @@ impl AdminClient<'_> {
                 Ok(Answer { status: status @ (503 | 504), body, .. }) => reason(status, &body),
                 // Retry, because Prophet detects a dead store a few heartbeats later than `ctl status` does.
                 Ok(Answer { status: 400, body, .. }) if self.is_unresponsive(*store).await => reason(400, &body),
-                Ok(Answer { status, body, .. }) => return Err(reason(status, &body)),
+                Ok(Answer { status, body, .. }) => bail!(reason(status, &body)),
                 Err(error) => error.to_string(),
             };
             if self.env.now() >= deadline {
-                return Err(message);
+                bail!(message);
             }
             report_once(message, &mut reported);
             self.env.sleep(POLL_INTERVAL).await;

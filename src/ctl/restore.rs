@@ -176,7 +176,7 @@ pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreA
 async fn cluster_behind(env: &Platform, nodes: &[String], give_up: Duration) -> Result<u64, String> {
     let tool = ToolClient::new(env, nodes, give_up);
     tool.check_reachable().await.map_err(|error| error.to_string())?;
-    Ok(tool.get::<Prophet>("/prophet").await?.cluster_id)
+    Ok(tool.get::<Prophet>("/prophet").await.map_err(|error| error.to_string())?.cluster_id)
 }
 
 /// Says how far a restore goes back in time.

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Result, bail, ensure};
 use matrixkv_base::text::printable;
 use matrixkv_client::{
     api::restored::{ConfirmRestore, RestoreState, Restored},
@@ -46,7 +47,7 @@ impl AdminClient<'_> {
         }
     }
 
-    async fn await_decision(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored, String> {
+    async fn await_decision(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored> {
         let deadline = self.env.now() + self.timeout;
         let mut restore: Restored = self.get("/restored").await?;
         // Do not send the confirmation again if the restore is already decided, so that a script can safely rerun the
@@ -57,23 +58,19 @@ impl AdminClient<'_> {
         let is_done = restore.state == RestoreState::Decided && without.iter().all(is_given_up);
         if restore.state != RestoreState::None && !is_done && (accept_loss || !without.is_empty()) {
             let command = json(ConfirmRestore { name: restore.name, without, accept_loss });
-            restore = match send_request(self.env, self.nodes, "POST", "/restored", command.as_bytes()).await {
-                Ok(Answer { status: 200, body, .. }) => decode(&body)?,
-                Ok(Answer { status, body, .. }) => return Err(reason(status, &body)),
-                Err(error) => return Err(error.to_string()),
-            };
+            let Answer { status, body, .. } =
+                send_request(self.env, self.nodes, "POST", "/restored", command.as_bytes()).await?;
+            ensure!(status == 200, reason(status, &body));
+            restore = decode(&body)?;
         }
         let mut reported = String::new();
         while restore.state == RestoreState::Waiting {
             if !restore.losses.is_empty() && !accept_loss {
                 print_losses(&restore);
-                return Err(
-                    "no data are changed yet. Stop all nodes and bring other snapshots, or go on with --accept-loss"
-                        .into(),
-                );
+                bail!("no data are changed yet. Stop all nodes and bring other snapshots, or go on with --accept-loss");
             }
             if self.env.now() >= deadline {
-                return Err(restore.why);
+                bail!(restore.why);
             }
             if restore.why != reported {
                 eprintln!("matrixkv: {}", printable(&restore.why));
@@ -82,14 +79,10 @@ impl AdminClient<'_> {
             self.env.sleep(POLL_INTERVAL).await;
             restore = self.get("/restored").await?;
         }
-        if restore.state == RestoreState::None {
-            return Err(
-                "this node takes part in no restore from snapshots: it has no `restored`, a used name, or a new data \
-                        folder. See docs/snapshots.md; for a backup use `matrixkv ctl restore DIR`"
-                    .into(),
-            );
-        }
-        if restore.why.is_empty() { Ok(restore) } else { Err(restore.why) }
+        ensure!(restore.state != RestoreState::None, "this node takes part in no restore from snapshots: it has no `restored`, a used name, or a new data \
+                        folder. See docs/snapshots.md; for a backup use `matrixkv ctl restore DIR`");
+        ensure!(restore.why.is_empty(), restore.why);
+        Ok(restore)
     }
 }
 

@@ -14,6 +14,7 @@ use std::{
     sync::LazyLock,
 };
 
+use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum};
 use matrixkv_backup::{END_OF_ESCAPES, INCREMENT, PairReader, Pairs};
 use matrixkv_base::text::{self, BYTE_ORDER_MARK};
@@ -86,9 +87,9 @@ enum Format {
     Csv,
 }
 
-fn separator(text: &str) -> Result<char, String> {
+fn separator(text: &str) -> Result<char> {
     let letter = if matches!(text, "tab" | "\\t") { Some('\t') } else { text.parse().ok() };
-    letter.filter(|letter| !"\"\r\n".contains(*letter)).ok_or_else(|| "expected one character, or `tab`".into())
+    letter.filter(|letter| !"\"\r\n".contains(*letter)).context("expected one character, or `tab`")
 }
 
 /// Each warning, mapped to the number of the first line that caused it.
@@ -96,8 +97,8 @@ type Warnings = BTreeMap<&'static str, usize>;
 
 impl RowsFile {
     /// Reads all key-value pairs from the file, and prints any warnings. An error includes the line number.
-    pub(super) fn read(&self) -> Result<Pairs, String> {
-        let input = text::open_limited(&self.file, memory_max()).map_err(|error| self.describe_io_error(&error))?;
+    pub(super) fn read(&self) -> Result<Pairs> {
+        let input = text::open_limited(&self.file, memory_max()).map_err(|error| anyhow!(self.describe_io_error(&error)))?;
         let (pairs, warnings) = self.parse(input)?;
         for (warning, line) in warnings {
             eprintln!("matrixkv: warning: {}:{line}: {warning}", self.name());
@@ -114,9 +115,9 @@ impl RowsFile {
         format!("{}: {error}{advice}", self.name())
     }
 
-    pub(super) fn parse(&self, input: impl Read) -> Result<(Pairs, Warnings), String> {
+    pub(super) fn parse(&self, input: impl Read) -> Result<(Pairs, Warnings)> {
         if self.format == Some(Format::Tsv) && self.separator.is_some() {
-            return Err("--separator is for CSV, and --format tsv has TABs".into());
+            bail!("--separator is for CSV, and --format tsv has TABs");
         }
         let unreadable = |error| self.describe_io_error(&error);
         let mut rows = RowParser::new(self);
@@ -126,18 +127,15 @@ impl RowsFile {
             // Invalid UTF-8 may mean that the file was truncated in the middle of a character.
             let chunk =
                 chunk.map_err(|error| match rows.has_escaped_rows && error.kind() == ErrorKind::InvalidData {
-                    true => format!("{}. Or it was cut off in that line: to {TRUNCATION_HINT}", unreadable(error)),
-                    false => unreadable(error),
+                    true => anyhow!("{}. Or it was cut off in that line: to {TRUNCATION_HINT}", unreadable(error)),
+                    false => anyhow!(unreadable(error)),
                 })?;
-            rows.parse_chunk(&chunk, index == 0).map_err(|message| format!("{}:{}: {message}", self.name(), rows.row_line))?;
+            rows.parse_chunk(&chunk, index == 0).with_context(|| format!("{}:{}", self.name(), rows.row_line))?;
             bytes += chunk.len() as u64;
-            if bytes + ROW_OVERHEAD_BYTES * rows.reader.pairs.len() as u64 > memory_max {
-                return Err(format!("{}:{}: too many rows: {FILE_TOO_LARGE_HINT}", self.name(), rows.row_line));
-            }
+            let memory = bytes + ROW_OVERHEAD_BYTES * rows.reader.pairs.len() as u64;
+            ensure!(memory <= memory_max, "{}:{}: too many rows: {FILE_TOO_LARGE_HINT}", self.name(), rows.row_line);
         }
-        if rows.record.has_open_quote() {
-            return Err(format!("{}:{}: a quote is never closed", self.name(), rows.row_line));
-        }
+        ensure!(!rows.record.has_open_quote(), "{}:{}: a quote is never closed", self.name(), rows.row_line);
         if let Some(line) = rows.unclosed_header {
             rows.warnings.insert(UNCLOSED_WARNING, line);
         }
@@ -202,7 +200,7 @@ impl<'a> RowParser<'a> {
 
     /// Parses the input up to and including the next LF. A CR terminates a line in CSV and in a file without any LF.
     /// Elsewhere it is data.
-    fn parse_chunk(&mut self, chunk: &str, is_first: bool) -> Result<(), String> {
+    fn parse_chunk(&mut self, chunk: &str, is_first: bool) -> Result<()> {
         let has_cr_ends = is_first && !chunk.ends_with('\n');
         let mut rest = chunk;
         while !rest.is_empty() {
@@ -221,15 +219,11 @@ impl<'a> RowParser<'a> {
     }
 
     /// Detects the file's layout from `line`, which is the first line of `chunk`.
-    fn detect_layout(&mut self, line: &str, chunk: &str) -> Result<Layout, String> {
+    fn detect_layout(&mut self, line: &str, chunk: &str) -> Result<Layout> {
         self.row_line = self.line + 1;
         let RowsFile { format, separator, .. } = *self.options;
         let has_tab = if chunk.ends_with('\n') { chunk } else { line }.contains('\t');
-        if line.trim_end() == INCREMENT {
-            return Err(
-                "this file has only the changes of an incremental backup; `ctl restore` takes its folder".into()
-            );
-        }
+        ensure!(line.trim_end() != INCREMENT, "this file has only the changes of an incremental backup; `ctl restore` takes its folder");
         if PairReader::is_header(line) || format == Some(Format::Tsv) {
             return Ok(Layout::Tsv);
         }
@@ -239,12 +233,12 @@ impl<'a> RowParser<'a> {
         match (format, &csv::unquoted_separators(line, &['\t', ',', ';'])[..]) {
             (None, _) if has_tab => Ok(Layout::Tsv),
             (_, [separator] | [separator @ '\t', ..]) => Ok(Layout::Csv(*separator)),
-            (_, []) => Err("no TAB between key and value, and no comma or semicolon either".into()),
-            _ => Err("a comma or a semicolon may be between key and value; give --separator".into()),
+            (_, []) => bail!("no TAB between key and value, and no comma or semicolon either"),
+            _ => bail!("a comma or a semicolon may be between key and value; give --separator"),
         }
     }
 
-    fn line(&mut self, line: &str) -> Result<(), String> {
+    fn line(&mut self, line: &str) -> Result<()> {
         self.line += 1;
         if self.record.has_open_quote() {
             return self.csv_line(line);
@@ -255,7 +249,7 @@ impl<'a> RowParser<'a> {
         if matches!(self.layout, Some(Layout::Csv(_))) { self.csv_line(line) } else { self.tsv_line(line) }
     }
 
-    fn tsv_line(&mut self, line: &str) -> Result<(), String> {
+    fn tsv_line(&mut self, line: &str) -> Result<()> {
         let has_end = line.ends_with(['\n', '\r']);
         let line = line.strip_suffix('\n').unwrap_or(line);
         let line = line.strip_suffix('\r').unwrap_or(line);
@@ -271,12 +265,12 @@ impl<'a> RowParser<'a> {
         // Report truncation before the line's own parse error, which truncation may have caused. An unterminated
         // closing line is fine: a shell's `$(...)` strips the final newline, and all rows are complete.
         if self.has_escaped_rows && !has_end && line != END_OF_ESCAPES {
-            return Err(format!(
+            bail!(
                 "the last line has no line end, so the file seems to be cut off. To {TRUNCATION_HINT}. If that line is whole, \
                  add its line end"
-            ));
+            );
         }
-        let Some((key, value)) = row? else { return Ok(()) };
+        let Some((key, value)) = row.map_err(Error::msg)? else { return Ok(()) };
         if self.should_skip_row(key, value, false)? {
             return Ok(());
         }
@@ -286,10 +280,10 @@ impl<'a> RowParser<'a> {
             reject_if(value.contains('\t'), EXTRA_COLUMN_ERROR)?;
             reject_if(is_padded(key), PADDED_KEY_ERROR)?;
         }
-        self.reader.insert(key, value)
+        self.reader.insert(key, value).map_err(Error::msg)
     }
 
-    fn csv_line(&mut self, line: &str) -> Result<(), String> {
+    fn csv_line(&mut self, line: &str) -> Result<()> {
         let Some(Layout::Csv(separator)) = self.layout else { unreachable!("only CSV has records") };
         let is_announcement = !self.has_rows && announced_separator(line).is_some();
         let Some(fields) = self.record.push(line, separator)? else { return Ok(()) };
@@ -303,20 +297,20 @@ impl<'a> RowParser<'a> {
                 }
                 let has_spaces = key.ends_with(' ') || value.starts_with(' ');
                 reject_if(has_spaces && self.options.format.is_none(), PADDED_SEPARATOR_ERROR)?;
-                self.reader.insert(key, value)
+                self.reader.insert(key, value).map_err(Error::msg)
             }
-            _ => Err(format!(
+            _ => bail!(
                 "expected a key and a value with {separator:?} between them, and found {} field(s); a field with a \
                  {separator:?} needs quotes",
                 fields.len()
-            )),
+            ),
         }
     }
 
     /// Returns whether this row is a header that must be skipped. A CSV row `key,value` counts as one even without
     /// `--header`. Any other row that looks like a header or a title is an error, unless an option says how to treat
     /// it.
-    fn should_skip_row(&mut self, key: &str, value: &str, is_csv: bool) -> Result<bool, String> {
+    fn should_skip_row(&mut self, key: &str, value: &str, is_csv: bool) -> Result<bool> {
         let is_first = !std::mem::replace(&mut self.has_rows, true);
         let is_skipped = is_first && self.options.header;
         let is_far_down = !is_first && self.row_line > HEADER_LINE_MAX;
@@ -346,14 +340,15 @@ impl<'a> RowParser<'a> {
         reject_if(is_header, if is_first { HEADER_ERROR } else { HEADER_BELOW_TITLE_ERROR })?;
         if let Some(line) = title.filter(|_| !value.is_empty()) {
             self.row_line = line;
-            return Err(TITLE_ERROR.into());
+            bail!(TITLE_ERROR);
         }
         Ok(false)
     }
 }
 
-fn reject_if(is_ambiguous: bool, message: &str) -> Result<(), String> {
-    if is_ambiguous { Err(message.into()) } else { Ok(()) }
+fn reject_if(is_ambiguous: bool, message: &'static str) -> Result<()> {
+    ensure!(!is_ambiguous, message);
+    Ok(())
 }
 
 fn is_padded(key: &str) -> bool {
@@ -403,11 +398,16 @@ mod tests {
     }
 
     /// Parses `text`, and returns the rows as `key=value` joined by `|`, together with the warnings.
-    fn parse(options: &str, text: &str) -> Result<(String, Vec<&'static str>), String> {
+    fn parse(options: &str, text: &str) -> Result<(String, Vec<&'static str>)> {
         let file = TestArgs::parse_from(["load", "rows"].into_iter().chain(options.split_whitespace())).file;
         let (pairs, warnings) = file.parse(text.as_bytes())?;
         let rows: Vec<_> = pairs.into_iter().map(|(key, entry)| [key, entry.value].join(&b'=')).collect();
         Ok((String::from_utf8(rows.join(&b'|')).unwrap(), warnings.into_keys().collect()))
+    }
+
+    /// Returns the message with which `text` is rejected.
+    fn parse_error(options: &str, text: &str) -> String {
+        format!("{:#}", parse(options, text).unwrap_err())
     }
 
     #[test]
@@ -427,7 +427,7 @@ mod tests {
             ("--format csv", "\"a\"\t1\nb\t\"2\"\n"),
             ("--separator :", "a:1\nb:2\n"),
         ] {
-            assert_eq!(parse(options, text), Ok(("a=1|b=2".into(), vec![])), "{options} {text:?}");
+            assert_eq!(parse(options, text).unwrap(), ("a=1|b=2".into(), vec![]), "{options} {text:?}");
         }
     }
 
@@ -442,7 +442,7 @@ mod tests {
     #[test]
     fn tsv_rows_are_read_literally() {
         for (text, rows) in [("#a\tC:\\new,1;2\n", "#a=C:\\new,1;2"), ("a\t\nb\t\n", "a=|b=")] {
-            assert_eq!(parse("", text), Ok((rows.into(), vec![])), "{text:?}");
+            assert_eq!(parse("", text).unwrap(), (rows.into(), vec![]), "{text:?}");
         }
     }
 
@@ -465,17 +465,17 @@ mod tests {
             ("a\t1\n \t \n", 2, PADDED_KEY_ERROR, "--format tsv", " = |a=1"),
             ("a,1\nb, 2\n", 2, PADDED_SEPARATOR_ERROR, "--format csv", "a=1|b= 2"),
         ] {
-            assert_eq!(parse("", text), Err(format!("rows:{line}: {message}")), "{text:?}");
-            assert_eq!(parse(options, text), Ok((rows.into(), vec![])), "{options} {text:?}");
+            assert_eq!(parse_error("", text), format!("rows:{line}: {message}"), "{text:?}");
+            assert_eq!(parse(options, text).unwrap(), (rows.into(), vec![]), "{options} {text:?}");
         }
-        assert_eq!(parse("--header", "value,key\n1,a\n"), Err(format!("rows:1: {SWAPPED_COLUMNS_ERROR}")));
-        assert_eq!(parse("--header", "title,\nkey,value\n"), Err(format!("rows:2: {HEADER_BELOW_TITLE_ERROR}")));
+        assert_eq!(parse_error("--header", "value,key\n1,a\n"), format!("rows:1: {SWAPPED_COLUMNS_ERROR}"));
+        assert_eq!(parse_error("--header", "title,\nkey,value\n"), format!("rows:2: {HEADER_BELOW_TITLE_ERROR}"));
     }
 
     #[test]
     fn the_usual_header_of_csv_is_skipped_with_a_warning() {
-        assert_eq!(parse("", "Key;Value\na;1,5\n"), Ok(("a=1,5".into(), vec![HEADER_SKIPPED_WARNING])));
-        assert_eq!(parse("--no-header", "key,value\n"), Ok(("key=value".into(), vec![])));
+        assert_eq!(parse("", "Key;Value\na;1,5\n").unwrap(), ("a=1,5".into(), vec![HEADER_SKIPPED_WARNING]));
+        assert_eq!(parse("--no-header", "key,value\n").unwrap(), ("key=value".into(), vec![]));
     }
 
     #[test]
@@ -490,13 +490,14 @@ mod tests {
                 if kept.ends_with(b"\n") || kept.ends_with(END_OF_ESCAPES.as_bytes()) {
                     assert!(read(length).unwrap().iter().all(|(key, entry)| whole[key] == *entry));
                 } else {
-                    assert!(read(length).unwrap_err().contains(TRUNCATION_HINT), "{length} bytes of {text:?}");
+                    let error = format!("{:#}", read(length).unwrap_err());
+                    assert!(error.contains(TRUNCATION_HINT), "{length} bytes of {text:?}");
                 }
             }
         }
-        assert_eq!(parse("", "# matrixkv rows\na\t1\n"), Ok(("a=1".into(), vec![UNCLOSED_WARNING])));
-        assert_eq!(parse("", "# matrixkv rows of data\na\t1\n"), Ok(("a=1".into(), vec![])));
-        assert_eq!(parse("", "# matrixkv rows\ra\t1\r# end of escaped rows"), Ok(("a=1".into(), vec![])));
+        assert_eq!(parse("", "# matrixkv rows\na\t1\n").unwrap(), ("a=1".into(), vec![UNCLOSED_WARNING]));
+        assert_eq!(parse("", "# matrixkv rows of data\na\t1\n").unwrap(), ("a=1".into(), vec![]));
+        assert_eq!(parse("", "# matrixkv rows\ra\t1\r# end of escaped rows").unwrap(), ("a=1".into(), vec![]));
     }
 
     #[test]
@@ -510,7 +511,7 @@ mod tests {
             ("a,\"1\"2\n", "rows:1: text follows a closing quote"),
             ("a;1,5\n", "rows:1: a comma or a semicolon may be"),
         ] {
-            let found = parse("", text).unwrap_err();
+            let found = parse_error("", text);
             assert!(found.starts_with(error), "{text:?}: {found}");
         }
     }

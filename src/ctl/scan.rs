@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Result, anyhow};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use clap::Args;
@@ -282,7 +283,10 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
         let print = move || match out::is_json() {
             true => out::try_print(String::from_utf8_lossy(&body)),
             false if keys_only => out::try_bytes(keys_text(&page.rows).as_bytes()),
-            false => out::try_bytes(rows_text(&page.rows, &parse_ttls(&body).map_err(io::Error::other)?).as_bytes()),
+            false => {
+                let ttls = parse_ttls(&body).map_err(|error| io::Error::other(format!("{error:#}")))?;
+                out::try_bytes(rows_text(&page.rows, &ttls).as_bytes())
+            }
         };
         if let Err(error) = pages.print(client, print).await {
             // Release the snapshot before exiting. A store keeps only a few, so repeated runs of `ctl scan | head`
@@ -311,7 +315,7 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
 type RowTtl = Option<(u64, Option<u64>)>;
 
 /// Extracts the TTL of each row from a `/scan` response.
-fn parse_ttls(body: &[u8]) -> Result<Vec<RowTtl>, String> {
+fn parse_ttls(body: &[u8]) -> Result<Vec<RowTtl>> {
     #[derive(Deserialize)]
     struct Row {
         ttl: Option<String>,
@@ -320,7 +324,7 @@ fn parse_ttls(body: &[u8]) -> Result<Vec<RowTtl>, String> {
     let mut ttls = Vec::new();
     for Row { ttl, stamp } in decode::<Scanned<Row>>(body)?.rows {
         let millis = ttl.map(|ttl| ttl.trim_end_matches("ms").parse()).transpose();
-        ttls.push(millis.map_err(|_| "the response has an invalid TTL")?.map(|millis| (millis, stamp)));
+        ttls.push(millis.map_err(|_| anyhow!("the response has an invalid TTL"))?.map(|millis| (millis, stamp)));
     }
     Ok(ttls)
 }

@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Context as _, Result, ensure};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::Args;
 use matrixkv_base::text;
@@ -31,9 +32,10 @@ pub struct TxnArgs {
     idempotency_key: Option<String>,
 }
 
-fn parse_idempotency_key(name: &str) -> Result<String, &'static str> {
+fn parse_idempotency_key(name: &str) -> Result<String> {
     let is_valid = (1..=255).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
-    is_valid.then(|| name.to_owned()).ok_or("expected 1 to 255 ASCII letters, digits or punctuation marks")
+    ensure!(is_valid, "expected 1 to 255 ASCII letters, digits or punctuation marks");
+    Ok(name.to_owned())
 }
 
 pub(super) async fn txn(client: &Client<Platform>, TxnArgs { file, idempotency_key }: TxnArgs) -> CommandStatus {
@@ -61,10 +63,10 @@ pub(super) async fn txn(client: &Client<Platform>, TxnArgs { file, idempotency_k
     if result.is_then { CommandStatus::Done } else { CommandStatus::Failed }
 }
 
-fn read(file: &Path) -> Result<Transaction, String> {
+fn read(file: &Path) -> Result<Transaction> {
     let name = if file == Path::new("-") { "standard input".into() } else { file.display().to_string() };
-    let json = text::read_limited(file, FILE_BYTES_MAX).map_err(|error| format!("{name}: {error}"))?;
-    Transaction::parse(json.as_bytes()).map_err(|error| format!("{name} is not a transaction: {error}"))
+    let json = text::read_limited(file, FILE_BYTES_MAX).with_context(|| name.clone())?;
+    Transaction::parse(json.as_bytes()).with_context(|| format!("{name} is not a transaction"))
 }
 
 fn render_result(transaction: &Transaction, TxnResult { is_then, results, .. }: &TxnResult) -> Vec<String> {

@@ -3,6 +3,7 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
+use anyhow::{Context as _, Result, bail};
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use clap::{Args, Subcommand, ValueEnum};
 use matrixkv_base::text::{expand_home, printable};
@@ -85,15 +86,15 @@ pub enum UserCommand {
 impl UserCommand {
     /// Writes the CA certificates for `--save-ca`. This runs before the user is added, so that a failure here does not
     /// cost the new token, which is shown only once.
-    pub(super) fn save_ca(&self, tls: Option<&TlsFiles>) -> Result<(), String> {
+    pub(super) fn save_ca(&self, tls: Option<&TlsFiles>) -> Result<()> {
         let UserCommand::Add { save_ca: Some(path), .. } = self else { return Ok(()) };
-        let certificates = tls.ok_or("--save-ca needs --secret or --ca")?.ca_pem()?;
+        let certificates = tls.context("--save-ca needs --secret or --ca")?.ca_pem()?;
         let path = expand_home(path);
         // Never overwrite a private key: the path may point to the secret itself.
         if path.is_file() && fs::read_to_string(&path).is_ok_and(|text| text.contains("PRIVATE KEY")) {
-            return Err(format!("--save-ca: {} has a private key, and is not replaced", path.display()));
+            bail!("--save-ca: {} has a private key, and is not replaced", path.display());
         }
-        fs::write(&path, certificates).map_err(|error| format!("--save-ca: {}: {error}", path.display()))
+        fs::write(&path, certificates).with_context(|| format!("--save-ca: {}", path.display()))
     }
 }
 

@@ -1,7 +1,10 @@
 //! Parsers for the values of command-line options.
+//!
+//! clap prints only the outermost message of an error, so a parser that clap calls must not add context to one.
 
 use std::{path::Path, time::Duration};
 
+use anyhow::{Context as _, Result, bail, ensure};
 use matrixkv_base::{
     config::{SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN, parse_size, parse_user_duration},
     text::{self, BYTE_ORDER_MARK},
@@ -11,57 +14,58 @@ use matrixkv_base::{
 pub const PORT: u16 = 8080;
 
 /// Parses a duration with a unit, or a plain number of seconds.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    text.parse().map(Duration::from_secs).or_else(|_| parse_user_duration(text))
+pub fn duration(text: &str) -> Result<Duration> {
+    Ok(text.parse().map(Duration::from_secs).or_else(|_| parse_user_duration(text))?)
 }
 
 /// Parses a [`duration`] that must be a whole number of seconds, and returns that number.
-pub fn seconds(text: &str) -> Result<u64, String> {
+pub fn seconds(text: &str) -> Result<u64> {
     let duration = duration(text)?;
-    (duration.subsec_nanos() == 0).then_some(duration.as_secs()).ok_or_else(|| "expected whole seconds".into())
+    ensure!(duration.subsec_nanos() == 0, "expected whole seconds");
+    Ok(duration.as_secs())
 }
 
 /// Parses a size with a unit, or a plain number of bytes.
-pub fn size(text: &str) -> Result<u64, String> {
-    text.parse().ok().or_else(|| parse_size(text)).ok_or_else(|| "expected bytes, or a size such as 64MB".into())
+pub fn size(text: &str) -> Result<u64> {
+    text.parse().ok().or_else(|| parse_size(text)).context("expected bytes, or a size such as 64MB")
 }
 
 /// Parses the value of `--shard-capacity`, and checks its range.
-pub fn shard_capacity(text: &str) -> Result<u64, String> {
+pub fn shard_capacity(text: &str) -> Result<u64> {
     let bytes = size(text)?;
     let valid = SHARD_CAPACITY_MIN..=SHARD_CAPACITY_MAX;
-    if valid.contains(&bytes) { Ok(bytes) } else { Err(format!("{bytes} is not in {valid:?}")) }
+    ensure!(valid.contains(&bytes), "{bytes} is not in {valid:?}");
+    Ok(bytes)
 }
 
 /// Parses a token, or reads it from a file if `text` is `file:PATH`. Strips a byte order mark and whitespace, such as
 /// the CR that `$(cat FILE)` leaves behind.
-pub fn token(text: &str) -> Result<String, String> {
-    let read = |path: &str| text::read(Path::new(path)).map_err(|error| format!("the token in {path}: {error}"));
+pub fn token(text: &str) -> Result<String> {
+    let read = |path: &str| text::read(Path::new(path)).with_context(|| format!("the token in {path}"));
     let text = text.strip_prefix("file:").map_or_else(|| Ok(text.to_owned()), read)?;
     let token = text.trim_start_matches(BYTE_ORDER_MARK).trim();
-    if token.contains(['\r', '\n']) { Err("a token must be a single line".into()) } else { Ok(token.to_owned()) }
+    ensure!(!token.contains(['\r', '\n']), "a token must be a single line");
+    Ok(token.to_owned())
 }
 
 /// Normalizes a node address, given as `host`, `host:port` or a URL, to `host:port`. A `token@` prefix is preserved.
-pub fn node(text: &str, has_tls: bool) -> Result<String, String> {
+pub fn node(text: &str, has_tls: bool) -> Result<String> {
     let (scheme, rest) = text.trim().split_once("://").unwrap_or(("", text.trim()));
     let port = match scheme.to_ascii_lowercase().as_str() {
         "" => PORT,
         "http" => 80,
         "https" if has_tls => 443,
         "https" => {
-            return Err("--node: https:// needs --ca, the certificate of the cluster's authority, or --secret".into());
+            bail!("--node: https:// needs --ca, the certificate of the cluster's authority, or --secret");
         }
-        _ => return Err("--node: expected host:port, http://host:port or https://host:port".into()),
+        _ => bail!("--node: expected host:port, http://host:port or https://host:port"),
     };
     let address = rest.trim_end_matches('/');
     let host = address.rsplit('@').next().unwrap_or_default();
     if host.is_empty() || host.contains(['/', '?', ' ']) {
-        return Err(format!("--node: {host:?} is not host:port; several nodes have commas between them"));
+        bail!("--node: {host:?} is not host:port; several nodes have commas between them");
     }
-    if host.parse::<std::net::Ipv6Addr>().is_ok() {
-        return Err(format!("--node: write the IPv6 address in brackets, as [{host}] or [{host}]:{PORT}"));
-    }
+    ensure!(host.parse::<std::net::Ipv6Addr>().is_err(), "--node: write the IPv6 address in brackets, as [{host}] or [{host}]:{PORT}");
     Ok(if host.contains(':') && !host.ends_with(']') { address.to_owned() } else { format!("{address}:{port}") })
 }
 
@@ -79,7 +83,7 @@ mod tests {
             ("[::1]", "[::1]:8080"),
             ("https://host", "host:443"),
         ] {
-            assert_eq!(node(text, true).as_deref(), Ok(address));
+            assert_eq!(node(text, true).unwrap(), address);
         }
         for (text, expected) in [
             ("https://host:1", "--ca"),
@@ -87,15 +91,15 @@ mod tests {
             ("fd00::1", "brackets"),
             ("http://host:1/ui", "not host"),
         ] {
-            assert!(node(text, false).unwrap_err().contains(expected), "{text}");
+            assert!(node(text, false).unwrap_err().to_string().contains(expected), "{text}");
         }
     }
 
     #[test]
     fn numbers_may_have_units() {
-        assert_eq!(["90", "90S", "1.5m"].map(seconds), [Ok(90), Ok(90), Ok(90)]);
-        assert!(seconds("1M").unwrap_err().contains("months") && seconds("10ms").is_err());
-        assert_eq!(["1024", "1KB", "1Ki"].map(shard_capacity), [Ok(1024), Ok(1024), Ok(1024)]);
+        assert_eq!(["90", "90S", "1.5m"].map(|text| seconds(text).unwrap()), [90; 3]);
+        assert!(seconds("1M").unwrap_err().to_string().contains("months") && seconds("10ms").is_err());
+        assert_eq!(["1024", "1KB", "1Ki"].map(|text| shard_capacity(text).unwrap()), [1024; 3]);
         assert!(shard_capacity("15").is_err() && shard_capacity("1,5MB").is_err());
     }
 }

@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Result, bail, ensure};
 use matrixkv_backup::{Pairs, Rescued, TargetClock, Tries};
 use matrixkv_client::{
     api::keys::Read,
@@ -81,7 +82,7 @@ async fn verify_on_node(
                 let next = work.lock().expect("lock poisoned").next();
                 let Some((key, value)) = next else { break };
                 if let Err(what) = read_back(&env, &node, &mut connection, &key, &value, give_up).await {
-                    differences.lock().expect("lock poisoned").push(what);
+                    differences.lock().expect("lock poisoned").push(format!("{what:#}"));
                 }
                 bar.inc(1);
             }
@@ -104,7 +105,7 @@ async fn read_back(
     key: &[u8],
     value: &[u8],
     give_up: Duration,
-) -> Result<(), String> {
+) -> Result<()> {
     let deadline = env.now() + give_up;
     let name = String::from_utf8_lossy(key);
     let text = str::from_utf8(key).ok().zip(str::from_utf8(value).ok());
@@ -116,28 +117,26 @@ async fn read_back(
                 return match text {
                     Some((key, value)) => compare(key, value, &body),
                     None if body == value => Ok(()),
-                    None => Err(format!("{name:?}: differs from the value in the file")),
+                    None => bail!("{name:?}: differs from the value in the file"),
                 };
             }
             Ok(Answer { status, body, .. }) if status != 503 => {
-                return Err(format!("{name:?}: {}", reason(status, &body)));
+                bail!("{name:?}: {}", reason(status, &body));
             }
             Ok(Answer { status, body, .. }) => reason(status, &body),
             Err(error) => error.to_string(),
         };
-        if env.now() >= deadline {
-            return Err(format!("{name:?}: {message}"));
-        }
+        ensure!(env.now() < deadline, "{name:?}: {message}");
         env.sleep(RETRY_DELAY).await;
     }
 }
 
-fn compare(key: &str, value: &str, body: &[u8]) -> Result<(), String> {
+fn compare(key: &str, value: &str, body: &[u8]) -> Result<()> {
     match serde_json::from_slice::<Read>(body) {
-        Ok(read) if read.value_base64.is_some() => Err(format!("{key:?}: is not UTF-8, and {value:?} in the file")),
+        Ok(read) if read.value_base64.is_some() => bail!("{key:?}: is not UTF-8, and {value:?} in the file"),
         Ok(read) if read.found && read.value == value => Ok(()),
-        Ok(read) if read.found => Err(format!("{key:?}: is {:?}, and {value:?} in the file", read.value)),
-        Ok(_) => Err(format!("{key:?}: is missing")),
-        Err(error) => Err(format!("{key:?}: invalid response: {error}")),
+        Ok(read) if read.found => bail!("{key:?}: is {:?}, and {value:?} in the file", read.value),
+        Ok(_) => bail!("{key:?}: is missing"),
+        Err(error) => bail!("{key:?}: invalid response: {error}"),
     }
 }

@@ -17,6 +17,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The error of a failed request for cluster state.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub(super) struct FetchError {
     pub message: String,
     /// Whether the node rejected the token (401), or the user lacks permission (403).
@@ -36,7 +38,7 @@ pub(super) async fn fetch_json<T: DeserializeOwned>(
     path: &str,
 ) -> Result<T, FetchError> {
     match send_request(env, nodes, "GET", path, &[]).await {
-        Ok(Answer { status: 200, body, .. }) => decode(&body).map_err(FetchError::transient),
+        Ok(Answer { status: 200, body, .. }) => decode(&body).map_err(|error| FetchError::transient(format!("{error:#}"))),
         Ok(Answer { status: 401, body, .. }) => {
             Err(FetchError { message: format!("{}; {TOKEN_HINT}", reason(401, &body)), is_denied: true })
         }

@@ -2,6 +2,7 @@
 
 use std::{future::pending, io::stdout, os::fd::AsFd, pin::pin, process, time::Duration};
 
+use anyhow::{Result, bail};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::Args;
 use futures_util::future::{Either, FutureExt, select};
@@ -41,14 +42,14 @@ pub struct WatchArgs {
 }
 
 impl WatchArgs {
-    fn keys(&self) -> Result<Keys, &'static str> {
+    fn keys(&self) -> Result<Keys> {
         match (&self.key, &self.prefix, &self.end) {
-            (Some(start), None, Some(end)) if !end.is_empty() && end <= start => Err("--end must come after the key"),
+            (Some(start), None, Some(end)) if !end.is_empty() && end <= start => bail!("--end must come after the key"),
             (Some(start), None, Some(end)) => Ok(Keys::range(start, end)),
-            (Some(key), None, None) if key.is_empty() => Err("the key must not be empty; --prefix '' watches all keys"),
+            (Some(key), None, None) if key.is_empty() => bail!("the key must not be empty; --prefix '' watches all keys"),
             (Some(key), None, None) => Ok(Keys::one(key)),
             (Some(prefix), Some(None), _) | (None, Some(Some(prefix)), _) => Ok(Keys::prefix(prefix)),
-            _ => Err("give either a key or --prefix PREFIX"),
+            _ => bail!("give either a key or --prefix PREFIX"),
         }
     }
 }
@@ -58,7 +59,7 @@ pub(super) async fn watch(env: &Platform, client: &Client<Platform>, options: Wa
         (Some(Ok(token)), _) => Either::Left(async move { client.resume_watch(&token).await }),
         (Some(Err(reason)), _) => return usage_error(&reason),
         (None, Ok(keys)) => Either::Right(client.watch(keys, if options.list { Start::List } else { Start::Now })),
-        (None, Err(reason)) => return usage_error(reason),
+        (None, Err(reason)) => return usage_error(&reason),
     };
     // Check connectivity first. A watch error does not reveal whether any node was reached, which the exit code must
     // report.

@@ -102,7 +102,7 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: EtcdCommand) 
 
 /// Looks up the user `name`, and prints an error if it does not exist.
 async fn find_user(tool: &ToolClient, name: &str) -> Result<Option<User>, Failure> {
-    let Users { users, .. } = tool.get("/users").await.map_err(Failure::NotNow)?;
+    let Users { users, .. } = tool.get("/users").await.map_err(|error| Failure::NotNow(error.to_string()))?;
     let found = users.into_iter().find(|user| user.name == name);
     if found.is_none() {
         eprintln!("matrixkv: there is no user {name:?}; `ctl user add` adds one");

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
+use anyhow::{Result, bail};
 use bytes::Bytes;
 use clap::Args;
 use matrixkv_base::text::expand_home;
@@ -61,17 +62,17 @@ pub(super) struct Endpoint {
 
 impl SourceArgs {
     /// Validates the options and loads the files that they specify. An error is a usage error.
-    pub(super) fn into_endpoint(self) -> Result<Endpoint, String> {
+    pub(super) fn into_endpoint(self) -> Result<Endpoint> {
         let (scheme, rest) = self.from.trim().split_once("://").unwrap_or(("", self.from.trim()));
         match (scheme.to_ascii_lowercase().as_str(), self.from_ca.is_some()) {
             ("", _) | ("http", false) | ("https", true) => {}
-            ("http", true) => return Err("--from-ca needs https:// in --from".into()),
-            ("https", false) => return Err("--from: https:// needs --from-ca, the certificate of its authority".into()),
-            _ => return Err("--from: expected host:port, http://host:port or https://host:port".into()),
+            ("http", true) => bail!("--from-ca needs https:// in --from"),
+            ("https", false) => bail!("--from: https:// needs --from-ca, the certificate of its authority"),
+            _ => bail!("--from: expected host:port, http://host:port or https://host:port"),
         }
         let host = rest.trim_end_matches('/');
         if host.is_empty() || host.contains(['/', '?', ' ', ',', '@']) {
-            return Err("--from: expected the URL of one member, without a path or a user".into());
+            bail!("--from: expected the URL of one member, without a path or a user");
         }
         let address = if host.contains(':') && !host.ends_with(']') { host.into() } else { format!("{host}:{PORT}") };
         let [ca, cert, key] =

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, ops::Range, path::Path};
 
+use anyhow::{Context as _, Result, bail, ensure};
 use matrixkv_env::real::{Authorities, is_valid_for_host};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -17,6 +18,9 @@ pub const AUTHORITY_NAME: &str = "MatrixKV CA";
 /// wrong clock does not isolate a node. A CA certificate is backdated by the same amount.
 pub const CLOCK_TOLERANCE: Duration = Duration::days(180);
 const AUTHORITY_LIFETIME: Duration = Duration::days(3650);
+
+/// The start of the message of an error that prevents a certificate from being issued.
+const ISSUE_FAILED: &str = "no certificate was created";
 
 /// The identity for which a certificate is issued.
 #[derive(Debug)]
@@ -53,9 +57,9 @@ pub struct IssuedCertificate {
 }
 
 /// Creates the certificate and key of a new CA.
-pub fn create() -> Result<IssuedCertificate, String> {
-    let key = KeyPair::generate().map_err(issue_error)?;
-    let certificate = authority_params()?.self_signed(&key).map_err(issue_error)?;
+pub fn create() -> Result<IssuedCertificate> {
+    let key = KeyPair::generate().context(ISSUE_FAILED)?;
+    let certificate = authority_params()?.self_signed(&key).context(ISSUE_FAILED)?;
     Ok(IssuedCertificate { certificate, key })
 }
 
@@ -66,7 +70,7 @@ pub fn issue(
     authority_key: &KeyPair,
     subject: &Subject,
     validity: Range<OffsetDateTime>,
-) -> Result<IssuedCertificate, String> {
+) -> Result<IssuedCertificate> {
     let authorities = Authorities::read(ca)?;
     let mut params = params(&subject.name, subject.hosts.clone(), validity)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -80,9 +84,9 @@ pub fn issue(
     let has_identifier = |ca: &CertificateDer| ca.windows(identifier.len()).any(|bytes| bytes == identifier);
     params.use_authority_key_identifier_extension = authorities.certificates().iter().any(has_identifier);
 
-    let key = KeyPair::generate().map_err(issue_error)?;
-    let certificate = params.signed_by(&key, &Issuer::new(authority_params()?, authority_key)).map_err(issue_error)?;
-    verify(ca, &authorities, certificate.der(), &subject.hosts).map_err(issue_error)?;
+    let key = KeyPair::generate().context(ISSUE_FAILED)?;
+    let certificate = params.signed_by(&key, &Issuer::new(authority_params()?, authority_key)).context(ISSUE_FAILED)?;
+    verify(ca, &authorities, certificate.der(), &subject.hosts).context(ISSUE_FAILED)?;
     Ok(IssuedCertificate { certificate, key })
 }
 
@@ -92,30 +96,26 @@ pub fn verify(
     authorities: &Authorities,
     certificate: &CertificateDer,
     hosts: &[String],
-) -> Result<(), String> {
+) -> Result<()> {
     let is_named = |host: &&String| is_valid_for_host(certificate, &host.replacen("*.", "any.", 1));
     if let Some(host) = hosts.iter().find(|host| !is_named(host)) {
-        return Err(format!("{host:?} is no host name or IP address; write it without a port and without brackets"));
+        bail!("{host:?} is no host name or IP address; write it without a port and without brackets");
     }
     let chain = std::slice::from_ref(certificate);
     let checked = if hosts.is_empty() { authorities.check_client(chain) } else { authorities.check_node(chain) };
-    let expires_at = checked.map_err(|error| {
+    let expires_at = checked.with_context(|| {
         format!(
             "{} would not verify it. Either the CA's key does not fit that file, or `matrixkv cert ca` has not made this \
-             authority: then sign with the tool that has. The check found: {error}",
+             authority: then sign with the tool that has. The check found",
             ca.display()
         )
     })?;
-    if i128::from(expires_at.as_secs()) < OffsetDateTime::now_utc().unix_timestamp().into() {
-        return Err(format!(
-            "the authority in {} has expired; docs/security.md has the steps to another",
-            ca.display()
-        ));
-    }
+    let has_expired = i128::from(expires_at.as_secs()) < i128::from(OffsetDateTime::now_utc().unix_timestamp());
+    ensure!(!has_expired, "the authority in {} has expired; docs/security.md has the steps to another", ca.display());
     Ok(())
 }
 
-fn authority_params() -> Result<CertificateParams, String> {
+fn authority_params() -> Result<CertificateParams> {
     let now = OffsetDateTime::now_utc();
     let mut params = params(AUTHORITY_NAME, Vec::new(), now - CLOCK_TOLERANCE..now + AUTHORITY_LIFETIME)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -123,15 +123,11 @@ fn authority_params() -> Result<CertificateParams, String> {
     Ok(params)
 }
 
-fn params(name: &str, hosts: Vec<String>, validity: Range<OffsetDateTime>) -> Result<CertificateParams, String> {
-    let mut params = CertificateParams::new(hosts).map_err(issue_error)?;
+fn params(name: &str, hosts: Vec<String>, validity: Range<OffsetDateTime>) -> Result<CertificateParams> {
+    let mut params = CertificateParams::new(hosts).context(ISSUE_FAILED)?;
     params.distinguished_name.push(DnType::CommonName, name);
     // Clamp to the Unix epoch: a machine may boot with its clock at 1970, and webpki rejects earlier dates.
     params.not_before = validity.start.max(OffsetDateTime::UNIX_EPOCH);
     params.not_after = validity.end;
     Ok(params)
-}
-
-fn issue_error(error: impl std::fmt::Display) -> String {
-    format!("no certificate was created: {error}")
 }

@@ -2,15 +2,15 @@
 //! token is optional, and any additional certificates in the file are trusted too.
 
 use std::{
-    fmt::Write as _,
     fs::{self, OpenOptions},
     io::{ErrorKind, Write as _},
     os::unix::fs::OpenOptionsExt,
     path::Path,
 };
 
+use anyhow::{Result, anyhow};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use matrixkv_env::real::{Authorities, IssueCertificate, read_pem};
+use matrixkv_env::real::{Authorities, IssueCertificate, TlsError, read_pem};
 use rcgen::KeyPair;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -34,9 +34,9 @@ pub struct Secret {
 impl Secret {
     /// Reads a secret file. Permissions are not checked, since a container's user can often only read world-readable
     /// files.
-    pub fn read(path: &Path) -> Result<Secret, String> {
+    pub fn read(path: &Path) -> Result<Secret> {
         let text = read_pem(path)?;
-        let invalid = |reason: &str| format!("{}: {reason}; `matrixkv secret FILE` writes a secret", path.display());
+        let invalid = |reason: &str| anyhow!("{}: {reason}; `matrixkv secret FILE` writes a secret", path.display());
         let sections = pem::parse_many(text).map_err(|_| invalid("it is not valid PEM"))?;
         let with_label = |label: &str| Vec::from_iter(sections.iter().filter(|section| section.tag().ends_with(label)));
         let authority_key = match with_label("PRIVATE KEY")[..] {
@@ -61,14 +61,11 @@ impl Secret {
 }
 
 /// Writes a new secret that only its owner can read. An existing file is never replaced.
-pub fn create(path: &Path) -> Result<(), String> {
+pub fn create(path: &Path) -> Result<()> {
     let IssuedCertificate { certificate, key } = authority::create()?;
     let mut random = [0; TOKEN_BYTES];
-    SystemRandom::new().fill(&mut random).map_err(|_| "the system's random number generator failed")?;
-    let mut token = String::new();
-    for byte in random {
-        write!(token, "{byte:02x}").expect("writing to a String cannot fail");
-    }
+    SystemRandom::new().fill(&mut random).map_err(|_| anyhow!("the system's random number generator failed"))?;
+    let token = hex::encode(random);
     // Put the token first. A truncated copy then lacks the key, and cannot be mistaken for a valid secret without a
     // token.
     let text = format!(
@@ -80,22 +77,22 @@ pub fn create(path: &Path) -> Result<(), String> {
     let opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let mut file = opened.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => {
-            format!("{} exists, and a cluster may depend on it; nothing was written", path.display())
+            anyhow!("{} exists, and a cluster may depend on it; nothing was written", path.display())
         }
-        _ => format!("{}: {error}", path.display()),
+        _ => anyhow!("{}: {error}", path.display()),
     })?;
     file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(|error| {
         let _ = fs::remove_file(path);
-        format!("{}: {error}", path.display())
+        anyhow!("{}: {error}", path.display())
     })
 }
 
 impl IssueCertificate for Subject {
-    fn issue(&self, secret: &Path) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), String> {
+    fn issue(&self, secret: &Path) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), TlsError> {
         let now = OffsetDateTime::now_utc();
         let validity = now - CLOCK_TOLERANCE..now + CLOCK_TOLERANCE;
-        let IssuedCertificate { certificate, key } =
-            authority::issue(secret, &Secret::read(secret)?.authority_key, self, validity)?;
+        let issued = Secret::read(secret).and_then(|read| authority::issue(secret, &read.authority_key, self, validity));
+        let IssuedCertificate { certificate, key } = issued.map_err(|error| TlsError::new(format!("{error:#}")))?;
         Ok((certificate.into(), PrivateKeyDer::Pkcs8(key.serialize_der().into())))
     }
 }

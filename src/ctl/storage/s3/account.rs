@@ -50,7 +50,8 @@ impl Account {
         let tls = match endpoint.as_deref().map(|url| url.split_once("://").map(|(scheme, _)| scheme)) {
             Some(Some("http")) => None,
             Some(Some("https")) | None => {
-                Some(Tls::read(TlsFiles { ca: authorities()?, own: None }, true)?.accepting_self_signed())
+                let tls = Tls::read(TlsFiles { ca: authorities()?, own: None }, true);
+                Some(tls.map_err(|error| error.to_string())?.accepting_self_signed())
             }
             Some(_) => return Err("AWS_ENDPOINT_URL must begin with https:// or http://".into()),
         };
