@@ -17,7 +17,6 @@ pub mod config;
 mod config_flags;
 mod data_dir;
 pub mod demo;
-mod hook;
 pub mod inspect;
 pub mod log;
 mod own_address;
@@ -32,6 +31,7 @@ pub mod take_back;
 
 use std::path::PathBuf;
 
+use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 use matrixkv_base::config::LoadedConfig;
 use matrixkv_ctl::{self as ctl, is_in_image, memory, out, runtime, values, volatile};
@@ -72,9 +72,6 @@ pub struct NodeArgs {
     /// Log text, or one JSON object a line
     #[arg(long, env = "MATRIXKV_LOG_FORMAT", value_enum, default_value_t)]
     pub log_format: log::Format,
-    /// For chaos runs: any process that connects here may cut this node's connections; a loopback address only
-    #[arg(long, value_name = "HOST:PORT")]
-    pub fault_hook: Option<std::net::SocketAddr>,
     /// Shut down when the parent process exits, even if it was killed
     #[arg(long, hide = true)]
     pub die_with_parent: bool,
@@ -82,7 +79,7 @@ pub struct NodeArgs {
 
 impl NodeArgs {
     /// Loads the node's configuration, and returns it with the address of the HTTP API.
-    fn load(&self) -> Result<(LoadedConfig, String), String> {
+    fn load(&self) -> Result<(LoadedConfig, String)> {
         let loaded = self.keys.load(self.cfg.clone())?;
         let address = self.addr.clone().or_else(|| loaded.config.http_address.clone());
         Ok((loaded, address.unwrap_or_else(|| format!("127.0.0.1:{}", values::PORT))))

@@ -1,7 +1,6 @@
 //! Runs one node until it is stopped.
 
 use std::{
-    net::SocketAddr,
     os::unix::process::CommandExt as _,
     panic::AssertUnwindSafe,
     process::{Command, ExitCode},
@@ -11,18 +10,19 @@ use std::{
 use futures_util::FutureExt;
 use matrixkv_base::{
     config::{Config, LoadedConfig},
+    planted::CAN_PLANT,
     types::ClusterVersion,
 };
 use matrixkv_env::{
-    SignalSender,
-    real::{RealEnv, link_faults::LinkFaults, os},
+    Platform, SignalSender,
+    real::{RealEnv, os},
 };
 use matrixkv_node::{NodeError, NodeOptions, port::DescriptorLimits};
 use rustix::process::{Resource, Rlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
-    NodeArgs, hook,
+    NodeArgs,
     log::Log,
     memory, own_address, run_as,
     security::{self, PortSecurity},
@@ -43,14 +43,14 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     let (LoadedConfig { mut config, warnings, .. }, http_address) = match args.load() {
         Ok(loaded) => loaded,
         Err(error) => {
-            eprintln!("matrixkv: {error}");
+            eprintln!("matrixkv: {error:#}");
             return ExitCode::FAILURE;
         }
     };
     let as_root = match run_as::switch_user(&config.dir_data) {
         Ok(warning) => warning,
         Err(error) => {
-            eprintln!("matrixkv: {error}");
+            eprintln!("matrixkv: {error:#}");
             return ExitCode::FAILURE;
         }
     };
@@ -69,10 +69,6 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     if !config.security.token_auth {
         tracing::warn!("security.token-auth = false: this node checks no tokens, and every client has all rights");
     }
-    if let Some(Err(error)) = args.fault_hook.map(hook::check) {
-        eprintln!("matrixkv: {error}");
-        return ExitCode::from(2);
-    }
     raise_fd_limit(&mut config);
     config.limits.memory_max = config.limits.memory_max.or_else(memory::default_limit);
     if let Some(bytes) = config.limits.memory_max {
@@ -85,7 +81,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     let protection = match runtime.block_on(security::secure_ports(&mut config)) {
         Ok(protection) => protection,
         Err(error) => {
-            eprintln!("matrixkv: {error}");
+            eprintln!("matrixkv: {error:#}");
             shut_down_runtime(runtime);
             return ExitCode::FAILURE;
         }
@@ -93,7 +89,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     protection.warning.iter().for_each(|warning| tracing::warn!("{warning}"));
     config.address_mistake_warning = runtime.block_on(own_address::address_warning(&config));
     let options = NodeOptions { config, http_address, build: ClusterVersion::BUILD };
-    let outcome = runtime.block_on(run(options, protection, args.fault_hook));
+    let outcome = runtime.block_on(run(options, protection));
     shut_down_runtime(runtime);
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -116,12 +112,6 @@ enum NodeFailure {
     Failed(String),
     /// A data file is corrupt, and the process should restart itself. See [`NodeError::Corrupt`].
     Corrupt(String),
-}
-
-impl From<String> for NodeFailure {
-    fn from(reason: String) -> NodeFailure {
-        NodeFailure::Failed(reason)
-    }
 }
 
 /// Re-executes this program in the same process, so that a repair needs no supervisor. `exec` also terminates all
@@ -179,11 +169,7 @@ fn shut_down_runtime(runtime: tokio::runtime::Runtime) {
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
 }
 
-async fn run(
-    options: NodeOptions,
-    protection: PortSecurity,
-    fault_hook: Option<SocketAddr>,
-) -> Result<(), NodeFailure> {
+async fn run(options: NodeOptions, protection: PortSecurity) -> Result<(), NodeFailure> {
     ignore_sighup();
     let stop = SignalSender::new();
     let stopped = stop.signal();
@@ -194,14 +180,12 @@ async fn run(
         next_signal().await;
         std::process::exit(1);
     });
-    let links = fault_hook.map(|_| LinkFaults::default());
     if let Some(tls) = protection.tls.clone() {
         tokio::spawn(tls.run_reload_loop());
     }
-    let env = RealEnv::for_node(links.clone(), protection.tls, protection.filter);
-    if let (Some(address), Some(links)) = (fault_hook, links) {
-        let opened = hook::open(env.clone().into_platform(), links, address, &options.config, stopped.clone()).await;
-        opened.map_err(|error| format!("--fault-hook: {error}"))?;
+    let env = RealEnv::for_node(protection.tls, protection.filter);
+    if CAN_PLANT {
+        panic_on_sigusr2(&env.clone().into_platform());
     }
     // Poll the node's future on the main thread, where none of the node's blocking system calls can stall it.
     let running =
@@ -212,13 +196,22 @@ async fn run(
             Ok(Err(error @ NodeError::Corrupt { .. })) if !stopped.is_raised() => {
                 return Err(NodeFailure::Corrupt(error.to_string()));
             }
-            Ok(outcome) => return outcome.map_err(|error| error.to_string().into()),
+            Ok(outcome) => return outcome.map_err(|error| NodeFailure::Failed(error.to_string())),
             Err(_) => "node",
         },
         task = env.panicked() => task,
     };
     // Exit, because some requests would hang forever without the task that panicked.
-    Err(format!("the task {panicked:?} has panicked; this is a bug, please report it").into())
+    Err(NodeFailure::Failed(format!("the task {panicked:?} has panicked; this is a bug, please report it")))
+}
+
+/// Spawns a task that panics on SIGUSR2, so that tests can check how a real process exits after a panic.
+fn panic_on_sigusr2(env: &Platform) {
+    let mut signals = signal(SignalKind::user_defined2()).expect("failed to install the SIGUSR2 handler");
+    env.spawn("on purpose", async move {
+        signals.recv().await;
+        panic!("a panic that SIGUSR2 ordered");
+    });
 }
 
 /// Logs and ignores SIGHUP, which administrators and logrotate send to make a daemon reload its files. By default the

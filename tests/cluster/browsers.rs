@@ -6,15 +6,13 @@ use crate::support::{Answer, Folder, Line, Node, Plan, done, next_host};
 
 const SET: &str = r#"{"key":"k","value":"v"}"#;
 
-/// A node with etcd's port, the port for monitoring and a fault hook.
+/// A node with etcd's port and the port for monitoring.
 fn node(folder: &Folder) -> Node {
     let host = next_host();
     let more = format!(
         "etcd.addr = \"{host}:2479\"\nmonitor.addr = \"{host}:9464\"\nsecurity.host-names = [\"KV.example.com\"]"
     );
-    let mut plan = Plan::member(&folder.0, &host, "", &more);
-    plan.arguments.push(format!("--fault-hook={host}:9000").leak());
-    let mut node = plan.start();
+    let mut node = Plan::member(&folder.0, &host, "", &more).start();
     node.wait_until_ready();
     assert!(node.writes("salary", "private"));
     node
@@ -44,7 +42,6 @@ fn rebound_name_is_refused_on_every_port_with_data() {
         (8080, "POST /delete-range", r#"{"all":true}"#),
         (2479, "POST /v3/kv/range", r#"{"key":"aw=="}"#),
         (2379, "GET /members", ""),
-        (9000, "POST /panic", ""),
     ] {
         let answer = send(&node, port, request, &rebound, body);
         let names_remedy = answer.body.contains("page.example") && answer.body.contains("security.host-names");
@@ -114,7 +111,7 @@ fn other_sites_can_neither_read_nor_embed() {
         [200, 200]
     );
     let form = ["host: localhost", "origin: http://page.example"];
-    for (port, request) in [(8080, "POST /set"), (2479, "POST /v3/kv/put"), (9000, "POST /panic")] {
+    for (port, request) in [(8080, "POST /set"), (2479, "POST /v3/kv/put")] {
         assert_eq!(send(&node, port, request, &form, SET).status, 403, "{request}");
     }
 

@@ -49,19 +49,18 @@ fn a_blocked_log_does_not_stop_the_node() {
 /// Seen to fail when a panic ends its task alone.
 #[test]
 fn a_task_that_panics_ends_the_node() {
+    if !CAN_PLANT {
+        return skipped("this build cannot plant bugs");
+    }
     let folder = Folder::new();
-    let host = next_host();
-    let hook = format!("{host}:9000").leak();
-    let plan = Plan { arguments: vec!["--fault-hook", hook], ..Plan::member(&folder.0, &host, "", "") };
-    let mut node = plan.start();
+    let mut node = plan(&folder).start();
     node.wait_until_ready();
-    let mut line = crate::support::Line::open(hook);
-    line.send(b"POST /panic HTTP/1.1\r\nhost: x\r\ncontent-length: 0\r\n\r\n");
+    signal("-USR2", node.pid());
     assert_eq!(node.exit_status(), Some(1), "a supervisor starts it again: {}", node.log());
     let log = node.log();
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains("this node ends: the task \"on purpose\" has panicked"), "{log}");
-    assert!(log.contains("a panic that the fault hook ordered"), "{log}");
+    assert!(log.contains("a panic that SIGUSR2 ordered"), "{log}");
 }
 
 /// The shard has one replica. If that were quarantined, no read would be answered after the scan.

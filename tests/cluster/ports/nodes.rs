@@ -3,6 +3,7 @@
 use std::{io::Read, net::TcpStream, sync::Barrier, thread};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use matrixkv_base::planted::CAN_PLANT;
 use matrixkv_client::api::watch::Event;
 use matrixkv_etcd::{
     Status,
@@ -18,6 +19,7 @@ use crate::{
     etcd,
     keyspaces::{call, etcd_address},
     memory::{MB, peak},
+    skipped::skipped,
     support::{Folder, Line, Node, Plan, asked, done, next_host, signal, within},
     users::add,
     watch_http::{Stream, bearer, metric, send},
@@ -70,8 +72,10 @@ pub fn shutdown(folder: &Folder) {
 
 /// No answer or reset makes a stock client repeat a write that may have happened.
 pub fn exit_on_error(folder: &Folder) {
-    let hook = &*format!("{}:9000", next_host()).leak();
-    let (mut node, other) = pair(folder, |plan| Plan { arguments: vec!["--fault-hook", hook], ..plan });
+    if !CAN_PLANT {
+        return skipped("this build cannot plant bugs");
+    }
+    let (mut node, other) = pair(folder, |plan| plan);
     within("the writes wait for the other node", || {
         // Otherwise a write would first ask for a sign of life, and not be sent at all.
         COLUMNS.iter().all(|column| Client::open(*column, &node.plan.host).put("k", "v") == Reply::Done)
@@ -83,7 +87,8 @@ pub fn exit_on_error(folder: &Folder) {
         (column, line)
     });
     within("the writes are in flight", || metric(&node, "matrixkv_requests_in_flight") > 1);
-    Line::open(hook).send(b"POST /panic HTTP/1.1\r\nhost: x\r\n\r\n");
+    // One of the node's tasks panics on this signal.
+    signal("-USR2", node.pid());
     let mut refused = Vec::new();
     for (column, mut line) in lines {
         if column == Column::Grpc {
