@@ -8,6 +8,7 @@ use std::{
     process::ExitCode,
 };
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, Subcommand};
 use matrixkv_base::text::expand_home;
 use matrixkv_env::real::{Authorities, TlsFiles};
@@ -75,33 +76,33 @@ pub fn cert(args: CertArgs) -> ExitCode {
     report(made.map(|path| format!("{} and its key are written", path.display())))
 }
 
-fn report(outcome: Result<String, String>) -> ExitCode {
+fn report(outcome: Result<String>) -> ExitCode {
     match outcome {
         Ok(done) => {
             println!("{done}");
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("matrixkv: {error}");
+            eprintln!("matrixkv: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn create_authority(dir: &Path) -> Result<PathBuf, String> {
+fn create_authority(dir: &Path) -> Result<PathBuf> {
     // Refuse if either file exists. The certificate alone shows that a CA is in use, since its key may be stored
     // elsewhere.
     if let Some(path) = ["ca.key", "ca.crt"].map(|name| dir.join(name)).iter().find(|path| path.exists()) {
-        return Err(format!("{} exists: replacing the CA would invalidate all certificates that it has signed", path.display()));
+        bail!("{} exists: replacing the CA would invalidate all certificates that it has signed", path.display());
     }
     write_cert_and_key(dir, "ca", &authority::create()?)
 }
 
 /// Issues a certificate for `subject`, signed by the CA in `secret` or else by `ca.key` in `dir`. Returns its path.
-fn issue_certificate(dir: &Path, days: u32, subject: &Subject, secret: Option<PathBuf>) -> Result<PathBuf, String> {
+fn issue_certificate(dir: &Path, days: u32, subject: &Subject, secret: Option<PathBuf>) -> Result<PathBuf> {
     let name = &subject.name;
     if name == "ca" || name == AUTHORITY_NAME || name.starts_with('.') || name.contains(['/', '\0']) {
-        return Err(format!("{name:?} cannot be used as the name of a certificate file"));
+        bail!("{name:?} cannot be used as the name of a certificate file");
     }
     let now = OffsetDateTime::now_utc();
     let validity = now - CLOCK_MARGIN..now + Duration::days(days.into());
@@ -112,22 +113,22 @@ fn issue_certificate(dir: &Path, days: u32, subject: &Subject, secret: Option<Pa
     let issued = authority::issue(&secret, &Secret::read(&secret)?.authority_key, subject, validity)?;
     if ca.exists() {
         let verified = authority::verify(&ca, &Authorities::read(&ca)?, issued.certificate.der(), &subject.hosts);
-        verified.map_err(|_| format!("{} belongs to another CA than the secret; use another --dir", ca.display()))?;
+        verified.map_err(|_| anyhow!("{} belongs to another CA than the secret; use another --dir", ca.display()))?;
     } else {
         replace_file(&ca, 0o644, &TlsFiles { ca: secret, own: None }.ca_pem()?)?;
     }
     write_cert_and_key(dir, name, &issued)
 }
 
-fn read_authority_key(dir: &Path) -> Result<KeyPair, String> {
+fn read_authority_key(dir: &Path) -> Result<KeyPair> {
     let path = dir.join("ca.key");
     let read = matrixkv_base::text::read(&path);
-    let pem = read.map_err(|error| format!("{}: {error}; `matrixkv cert ca` makes it", path.display()))?;
-    KeyPair::from_pem(&pem).map_err(|error| format!("{}: {error}", path.display()))
+    let pem = read.map_err(|error| anyhow!("{}: {error}; `matrixkv cert ca` makes it", path.display()))?;
+    KeyPair::from_pem(&pem).with_context(|| path.display().to_string())
 }
 
 /// Writes `NAME.key`, readable only by its owner, and `NAME.crt`. Returns the path of the certificate.
-fn write_cert_and_key(dir: &Path, name: &str, issued: &IssuedCertificate) -> Result<PathBuf, String> {
+fn write_cert_and_key(dir: &Path, name: &str, issued: &IssuedCertificate) -> Result<PathBuf> {
     let certificate = dir.join(format!("{name}.crt"));
     replace_file(&dir.join(format!("{name}.key")), 0o600, &issued.key.serialize_pem())?;
     replace_file(&certificate, 0o644, &issued.certificate.pem())?;
@@ -135,7 +136,7 @@ fn write_cert_and_key(dir: &Path, name: &str, issued: &IssuedCertificate) -> Res
 }
 
 /// Replaces a file atomically, because a node may be reading it.
-fn replace_file(path: &Path, mode: u32, text: &str) -> Result<(), String> {
+fn replace_file(path: &Path, mode: u32, text: &str) -> Result<()> {
     let write = || -> io::Result<()> {
         fs::create_dir_all(path.parent().expect("the file is in --dir"))?;
         let new = path.with_added_extension("new");
@@ -145,5 +146,5 @@ fn replace_file(path: &Path, mode: u32, text: &str) -> Result<(), String> {
         file.sync_all()?;
         fs::rename(&new, path)
     };
-    write().map_err(|error| format!("{}: {error}", path.display()))
+    write().with_context(|| path.display().to_string())
 }

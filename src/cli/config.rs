@@ -16,7 +16,7 @@ pub fn check(file: Option<PathBuf>, flags: &ConfigFlags, lists_all: bool) -> Exi
     let LoadedConfig { config, warnings, file, values } = match flags.load(file) {
         Ok(loaded) => loaded,
         Err(error) => {
-            eprintln!("error: {error}");
+            eprintln!("error: {error:#}");
             return ExitCode::FAILURE;
         }
     };
@@ -28,7 +28,7 @@ pub fn check(file: Option<PathBuf>, flags: &ConfigFlags, lists_all: bool) -> Exi
     let mut report = runtime.block_on(preflight(&config));
     match switched {
         Ok(warning) => report.warnings.extend(warning),
-        Err(error) => report.errors.push(error),
+        Err(error) => report.errors.push(format!("{error:#}")),
     }
     // Do not wait for the runtime's threads: one may still be blocked in a DNS lookup.
     runtime.shutdown_background();

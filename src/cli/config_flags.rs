@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Result, anyhow};
 use clap::Args;
 use matrixkv_base::config::{LoadedConfig, Sources, Warning};
 
@@ -31,8 +32,9 @@ pub struct ConfigFlags {
 
 impl ConfigFlags {
     /// Loads the configuration from these flags, the environment and `file`, and resolves the data directory.
-    pub(super) fn load(&self, file: Option<PathBuf>) -> Result<LoadedConfig, String> {
-        let mut loaded = self.sources(file).load().map_err(|error| error.to_string())?;
+    pub(super) fn load(&self, file: Option<PathBuf>) -> Result<LoadedConfig> {
+        // Keep only the message. It already includes the error's source, which `{:#}` would print a second time.
+        let mut loaded = self.sources(file).load().map_err(|error| anyhow!("{error}"))?;
         let chosen = data_dir::choose(&loaded.config.dir_data, super::is_in_image())?;
         let given = std::mem::replace(&mut loaded.config.dir_data, chosen.clone());
         if given != chosen && !given.as_os_str().is_empty() {

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, bail, ensure};
 use matrixkv_base::config::{IMAGE_DATA_DIR, has_data};
 
 use super::volatile::{Mounts, Volatility};
@@ -11,18 +12,12 @@ use super::volatile::{Mounts, Volatility};
 const OLD_DEFAULT: &str = "/tmp/matrixkv";
 
 /// Returns the data directory to use. `given` is the configured `dir-data`, or empty if that is unset.
-pub fn choose(given: &Path, is_in_image: bool) -> Result<PathBuf, String> {
+pub fn choose(given: &Path, is_in_image: bool) -> Result<PathBuf> {
     let volume = Path::new(IMAGE_DATA_DIR);
     let directory = if given.as_os_str().is_empty() {
-        if holds_data(OLD_DEFAULT.as_ref()) {
-            return Err(format!(
-                "dir-data is not set, and its former default {OLD_DEFAULT} holds a node's data. Move them to a \
-                 directory that outlives a reboot, and name it with --data"
-            ));
-        }
-        if !is_in_image {
-            return Err("a node needs a data directory: name one with --data, or with the key dir-data".into());
-        }
+        ensure!(!holds_data(OLD_DEFAULT.as_ref()), "dir-data is not set, and its former default {OLD_DEFAULT} holds a node's data. Move them to a \
+                 directory that outlives a reboot, and name it with --data");
+        ensure!(is_in_image, "a node needs a data directory: name one with --data, or with the key dir-data");
         volume
     } else {
         given
@@ -38,10 +33,10 @@ pub fn choose(given: &Path, is_in_image: bool) -> Result<PathBuf, String> {
             (false, _) => volume,
             (true, false) => directory,
             (true, true) => {
-                return Err(format!(
+                bail!(
                     "dir-data = {directory:?} is on no volume, and both it and the volume {IMAGE_DATA_DIR} hold a node's \
                      data. Set dir-data to {IMAGE_DATA_DIR}, or remove the data that are outdated"
-                ));
+                );
             }
         }
     } else {
@@ -52,11 +47,11 @@ pub fn choose(given: &Path, is_in_image: bool) -> Result<PathBuf, String> {
         && let Some(point) = mounts.mount_point_of(directory)
         && let Some(hidden) = point.parent().filter(|above| !is_on_root(above))
     {
-        return Err(format!(
+        bail!(
             "the mount at {} would stay empty, since an anonymous volume at {} hides it. Mount it at {IMAGE_DATA_DIR} instead",
             hidden.display(),
             point.display()
-        ));
+        );
     }
     Ok(directory.into())
 }

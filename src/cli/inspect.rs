@@ -7,6 +7,7 @@ use std::{
     process::ExitCode,
 };
 
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
 use indicatif::BinaryBytes;
 use matrixkv_backup::TtlLines;
@@ -44,7 +45,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         Ok(Some(inspection)) => inspection,
         Ok(None) => return ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("matrixkv: {error}");
+            eprintln!("matrixkv: {error:#}");
             return ExitCode::FAILURE;
         }
     };
@@ -82,7 +83,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
 
 /// Checks the data directory or quarantined file at `given`. If `prints_rows` is set, dumps its rows and returns `None`
 /// instead.
-fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
+fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>> {
     let new_disk = || ReadOnlyDisk::default();
     let is_file = given.is_file() && given.to_string_lossy().ends_with("store.redb");
     let path = if is_file { given.to_owned() } else { given.join("store.redb") };
@@ -90,14 +91,12 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
     let dir = path.parent().expect("a file path has a parent");
     // Check that the store file exists before taking the lock, so that no lock file is created in a directory that does
     // not belong to a node.
-    if !path.is_file() {
-        return Err(format!("{} holds no node's data: there is no store.redb in it", dir.display()));
-    }
+    ensure!(path.is_file(), "{} holds no node's data: there is no store.redb in it", dir.display());
     // Quarantined files need no lock, since no node uses them.
     let is_in_use = path.ends_with("store.redb");
     let _lock = is_in_use.then(|| disk.lock(&dir.join("LOCK"))).transpose().map_err(|error| match error.kind() {
-        std::io::ErrorKind::WouldBlock => format!("{} is in use by a node; stop it first", dir.display()),
-        _ => error.to_string(),
+        std::io::ErrorKind::WouldBlock => anyhow!("{} is in use by a node; stop it first", dir.display()),
+        _ => anyhow!(error),
     })?;
     let path = std::path::absolute(&path).ok().filter(|_| dir.as_os_str().is_empty()).unwrap_or(path.clone());
     let mut engine = match Engine::open(&disk, &path) {
@@ -105,9 +104,9 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
             return print_salvage(given, || Salvage::open(new_disk, &path)).map(|()| None);
         }
         Err(EngineError::CorruptFile(_, reason)) => {
-            return Err(format!("{} cannot be opened: {reason}; --rows prints what can be read", path.display()));
+            bail!("{} cannot be opened: {reason}; --rows prints what can be read", path.display());
         }
-        opened => opened.map_err(|error| error.to_string())?,
+        opened => opened?,
     };
     if prints_rows {
         let open = || {
@@ -126,15 +125,15 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
     }
     let prophet = dir.join("prophet.redb");
     if is_in_use && prophet.is_file() {
-        print_size(&prophet, &Engine::open(&disk, &prophet).map_err(|error| error.to_string())?)?;
+        print_size(&prophet, &Engine::open(&disk, &prophet)?)?;
     }
     let view = engine.view();
-    store::inspect(&view).map(Some).map_err(|error| error.to_string())
+    Ok(Some(store::inspect(&view)?))
 }
 
 /// Prints the rows that can be salvaged from files that are too corrupt for a node to open.
-fn print_salvage(dir: &Path, open: impl Fn() -> Result<Salvage, EngineError>) -> Result<(), String> {
-    let mut salvage = open().map_err(|error| format!("no row of {} can be read: {error}", dir.display()))?;
+fn print_salvage(dir: &Path, open: impl Fn() -> Result<Salvage, EngineError>) -> Result<()> {
+    let mut salvage = open().with_context(|| format!("no row of {} can be read", dir.display()))?;
     let outdated = salvage.stale_range.take();
     print_rows(dir, outdated, || match salvage.view() {
         Some(view) => Ok(view),
@@ -147,7 +146,7 @@ fn print_rows(
     dir: &Path,
     outdated: Option<KeyRange>,
     open: impl FnMut() -> Result<View, EngineError>,
-) -> Result<(), String> {
+) -> Result<()> {
     let mut out = BufWriter::new(stdout().lock());
     let mut written = writeln!(out, "{FIRST_LINE} of {}", dir.display());
     let mut unreadable = usize::from(outdated.is_some());
@@ -177,17 +176,15 @@ fn print_rows(
             written = writeln!(out, "{line}");
         }
     });
-    written.and_then(|()| out.flush()).map_err(|error| error.to_string())?;
-    read.map_err(|error| format!("not all rows could be read: {error}"))?;
-    if unreadable > 0 {
-        return Err(format!("not all rows could be read: {unreadable} lines that begin with \"# damaged\" name their keys"));
-    }
+    written.and_then(|()| out.flush())?;
+    read.context("not all rows could be read")?;
+    ensure!(unreadable == 0, "not all rows could be read: {unreadable} lines that begin with \"# damaged\" name their keys");
     Ok(())
 }
 
-fn print_size(path: &Path, engine: &Engine) -> Result<(), String> {
-    let bytes = fs::metadata(path).map_err(|error| format!("{}: {error}", path.display()))?.len();
-    let used = engine.bytes_used().map_err(|error| error.to_string())?;
+fn print_size(path: &Path, engine: &Engine) -> Result<()> {
+    let bytes = fs::metadata(path).with_context(|| path.display().to_string())?.len();
+    let used = engine.bytes_used()?;
     println!("file      {}: {}, {} in use", path.display(), BinaryBytes(bytes), BinaryBytes(used));
     Ok(())
 }

@@ -55,12 +55,12 @@ impl PreflightReport {
         let mut config = config.clone();
         config.http_address.get_or_insert_with(|| "127.0.0.1:8080".into());
         match security::secure_ports(&mut config).await {
-            Err(error) => self.errors.push(error),
+            Err(error) => self.errors.push(format!("{error:#}")),
             Ok(PortSecurity { warning: Some(warning), .. }) => self.warnings.push(warning),
             Ok(PortSecurity { tls: Some(_), .. }) => {
                 config.http_address = Some("0.0.0.0:8080".into());
                 let error = security::secure_ports(&mut config).await.err();
-                self.warnings.extend(error.map(|error| format!("it starts only with a loopback --addr, or {error}")));
+                self.warnings.extend(error.map(|error| format!("it starts only with a loopback --addr, or {error:#}")));
             }
             Ok(_) => {}
         }

@@ -17,6 +17,7 @@ use std::{
     process::Command,
 };
 
+use anyhow::{Context as _, Result, bail, ensure};
 use matrixkv_env::real::RealEnv;
 use matrixkv_node::is_own_file;
 
@@ -29,7 +30,7 @@ const STICKY_BIT: u32 = 0o1000;
 const SETUID_HELPER: &str = "/usr/local/libexec/matrixkv-as-user";
 
 /// Transfers `dir_data` to the user in `MATRIXKV_RUN_AS`, and then calls [`exec_as_user`].
-pub fn switch_user(dir_data: &Path) -> Result<Option<String>, String> {
+pub fn switch_user(dir_data: &Path) -> Result<Option<String>> {
     if let Some((user, group)) = pending_switch()? {
         // Ignore errors: the directory may be usable anyway, as on a network share without owners. If it is not, the
         // node reports that.
@@ -39,31 +40,29 @@ pub fn switch_user(dir_data: &Path) -> Result<Option<String>, String> {
 }
 
 /// Returns the UID and GID to switch to, if this process still runs as root.
-fn pending_switch() -> Result<Option<(u32, u32)>, String> {
+fn pending_switch() -> Result<Option<(u32, u32)>> {
     Ok(requested_ids()?.filter(|(user, _)| *user != 0 && rustix::process::geteuid().is_root()))
 }
 
 /// Re-executes this program as the user in `MATRIXKV_RUN_AS`. Returns `Ok` only if the process continues as its current
 /// user, with a warning if a switch was wanted but not possible.
-pub fn exec_as_user(dir_data: &Path) -> Result<Option<String>, String> {
+pub fn exec_as_user(dir_data: &Path) -> Result<Option<String>> {
     let Some((user, group)) = pending_switch()? else { return Ok(None) };
-    let program = env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
+    let program = env::current_exe().context("this program's own path")?;
     // Switch by `exec`, since changing the user in place would not affect threads that are already running.
     let error = Command::new(program).args(env::args_os().skip(1)).uid(user).gid(group).exec();
     let cause = format!("{VARIABLE}: cannot become the user {user}: {error}");
     let remedy = format!("Start the container with --user {user}:{group}");
-    if error.kind() != io::ErrorKind::PermissionDenied {
-        return Err(format!("{cause}. {remedy}"));
-    }
+    ensure!(error.kind() == io::ErrorKind::PermissionDenied, "{cause}. {remedy}");
     let owner = |path: PathBuf| fs::metadata(path).map(|found| found.uid());
     // Stay root if root created the files at an earlier start, so that they remain usable.
     let is_of_root = owner(dir_data.join("LOCK")).or_else(|_| owner(dir_data.into())).is_ok_and(|owner| owner == 0);
     if !is_of_root && owner(SETUID_HELPER.into()).is_ok_and(|owner| owner == user) && may_gain_privileges() {
         let error = Command::new(SETUID_HELPER).args(env::args_os().skip(1)).exec();
-        return Err(format!("{cause}, and {SETUID_HELPER}: {error}. {remedy}"));
+        bail!("{cause}, and {SETUID_HELPER}: {error}. {remedy}");
     }
     match fs::read_dir(dir_data) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(format!("{cause}. {remedy}")),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => bail!("{cause}. {remedy}"),
         _ => Ok(Some(format!("{cause}, so this node runs as root without capabilities"))),
     }
 }
@@ -74,11 +73,11 @@ fn may_gain_privileges() -> bool {
 }
 
 /// Parses the UID and GID from `MATRIXKV_RUN_AS`, or returns `None` if the variable is unset or empty.
-pub fn requested_ids() -> Result<Option<(u32, u32)>, String> {
+pub fn requested_ids() -> Result<Option<(u32, u32)>> {
     let Some(text) = env::var_os(VARIABLE).filter(|text| !text.is_empty()) else { return Ok(None) };
     let parts = text.to_str().and_then(|text| text.split_once(':'));
     let ids = parts.and_then(|(user, group)| user.parse().ok().zip(group.parse().ok()));
-    ids.map(Some).ok_or_else(|| format!("{VARIABLE} = {text:?}: expected UID:GID, as in 10001:10001"))
+    ids.map(Some).with_context(|| format!("{VARIABLE} = {text:?}: expected UID:GID, as in 10001:10001"))
 }
 
 /// Changes the owner of the data directory and of the node's own files in it. Other files are left alone.

@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, process::ExitCode};
 
+use anyhow::Result;
 use clap::Args;
 use matrixkv_env::real::{ReadOnlyDisk, RealEnv};
 use matrixkv_node::TakenBack;
@@ -33,18 +34,18 @@ pub fn take_back(args: TakeBackArgs) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("matrixkv: no files are taken back: {error}");
+            eprintln!("matrixkv: no files are taken back: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn run(args: TakeBackArgs) -> Result<TakenBack, String> {
+fn run(args: TakeBackArgs) -> Result<TakenBack> {
     let config = args.keys.load(args.cfg)?.config;
     let runtime = super::runtime();
     let outcome = runtime.block_on(async {
         let env = RealEnv::connected(None, security::read_tls(&mut config.clone())?).into_platform();
-        matrixkv_node::take_back(&env, &ReadOnlyDisk::default(), &config, &args.stopped).await
+        Ok(matrixkv_node::take_back(&env, &ReadOnlyDisk::default(), &config, &args.stopped).await?)
     });
     // Do not wait for the runtime's threads: one may still be blocked in a DNS lookup.
     runtime.shutdown_background();

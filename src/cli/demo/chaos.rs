@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context as _, Result};
 use matrixkv_base::types::Rng;
 use matrixkv_client::{
     api::keys::{Pair, Read},
@@ -78,7 +79,7 @@ fn lock(stats: &Mutex<ChaosStats>) -> MutexGuard<'_, ChaosStats> {
 }
 
 /// Runs the fault injection and the client. Returns only if a node cannot be killed or fails to come back.
-pub(super) async fn run(nodes: &mut [Node], dir: &Path, stats: &Mutex<ChaosStats>) -> Result<(), String> {
+pub(super) async fn run(nodes: &mut [Node], dir: &Path, stats: &Mutex<ChaosStats>) -> Result<()> {
     let env = RealEnv::new().into_platform();
     println!("\nnodes are killed from now on, one at a time:\n");
     tokio::select! {
@@ -93,13 +94,13 @@ async fn kill_and_restart(
     nodes: &mut [Node],
     dir: &Path,
     stats: &Mutex<ChaosStats>,
-) -> Result<(), String> {
+) -> Result<()> {
     let began = Instant::now();
     let print_line = |what: String| println!("{:>5} s  {what:<30} {}", began.elapsed().as_secs(), lock(stats));
     loop {
         tokio::time::sleep(KILL_INTERVAL).await;
         let victim = rng.below(u64::from(NODES)) as usize;
-        nodes[victim].child.kill().await.map_err(|error| format!("node{victim} cannot be killed: {error}"))?;
+        nodes[victim].child.kill().await.with_context(|| format!("node{victim} cannot be killed"))?;
         print_line(format!("node{victim} is killed"));
         tokio::time::sleep(Duration::from_secs(rng.between(DOWNTIME_SECONDS.0, DOWNTIME_SECONDS.1))).await;
         nodes[victim] = Node::start(dir, victim as u16, find_etcd_port(victim as u16))?;

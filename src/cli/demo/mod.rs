@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use matrixkv_env::real::RealEnv;
 use tokio::process::{Child, Command};
@@ -55,13 +56,13 @@ pub fn demo(args: DemoArgs) -> ExitCode {
     match runtime.block_on(run(args)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("matrixkv demo: {error}");
+            eprintln!("matrixkv demo: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
-async fn run(args: DemoArgs) -> Result<(), String> {
+async fn run(args: DemoArgs) -> Result<()> {
     check_ports()?;
     let (dir, is_fresh) = match args.dir {
         Some(dir) => (dir, false),
@@ -74,19 +75,19 @@ async fn run(args: DemoArgs) -> Result<(), String> {
     let outcome = supervise(&mut nodes, &dir, args.chaos).await;
     stop(&mut nodes).await;
     if is_fresh && outcome.is_ok() {
-        fs::remove_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+        fs::remove_dir_all(&dir).with_context(|| dir.display().to_string())?;
     }
     outcome
 }
 
 /// Fails if any required port is in use, before any node is started.
-fn check_ports() -> Result<(), String> {
+fn check_ports() -> Result<()> {
     let http = (0..NODES).map(|number| HTTP_PORT + number);
     let inner =
         (0..NODES).flat_map(|number| (1..=REDIS_PORT_OFFSET).map(move |port| INTERNAL_PORT_BASE + 10 * number + port));
     for port in http.chain(inner) {
         std::net::TcpListener::bind(("127.0.0.1", port))
-            .map_err(|error| format!("127.0.0.1:{port} cannot be bound: {error}"))?;
+            .with_context(|| format!("127.0.0.1:{port} cannot be bound"))?;
     }
     Ok(())
 }
@@ -114,14 +115,13 @@ struct Node {
 }
 
 impl Node {
-    fn start(dir: &Path, number: u16, etcd_port: Option<u16>) -> Result<Node, String> {
-        let describe = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
-        fs::create_dir_all(dir).map_err(|error| describe(dir, error))?;
+    fn start(dir: &Path, number: u16, etcd_port: Option<u16>) -> Result<Node> {
+        fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         let config = dir.join(format!("node{number}.toml"));
-        fs::write(&config, config_text(dir, number, etcd_port)).map_err(|error| describe(&config, error))?;
+        fs::write(&config, config_text(dir, number, etcd_port)).with_context(|| config.display().to_string())?;
         let log = dir.join(format!("node{number}.log"));
-        let log = fs::File::options().create(true).append(true).open(&log).map_err(|error| describe(&log, error))?;
-        let program = std::env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
+        let log = fs::File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
+        let program = std::env::current_exe().context("this program's own path")?;
         let address = format!("127.0.0.1:{}", HTTP_PORT + number);
         let arguments =
             [format!("--addr={address}"), format!("--cfg={}", config.display()), "--shard-capacity=1024".to_owned()];
@@ -140,7 +140,7 @@ impl Node {
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
-            .map_err(|error| format!("cannot start node{number}: {error}"))?;
+            .with_context(|| format!("cannot start node{number}"))?;
         let command = format!("{} {}", program.display(), arguments.join(" "));
         Ok(Node { number, etcd_port, child, program: program.to_owned(), command, has_exited: false })
     }
@@ -166,7 +166,7 @@ impl Node {
 
 /// Waits until the cluster can survive the loss of a node, prints commands to try, and then monitors the nodes until a
 /// signal arrives.
-async fn supervise(nodes: &mut [Node], dir: &Path, is_chaos: bool) -> Result<(), String> {
+async fn supervise(nodes: &mut [Node], dir: &Path, is_chaos: bool) -> Result<()> {
     println!("starting {NODES} nodes; data, configurations and logs are in {}", dir.display());
     tokio::select! {
         biased;
@@ -187,7 +187,7 @@ async fn supervise(nodes: &mut [Node], dir: &Path, is_chaos: bool) -> Result<(),
 }
 
 /// Kills and restarts nodes until a signal arrives. Fails if an acknowledged write was lost.
-async fn run_chaos(nodes: &mut [Node], dir: &Path) -> Result<(), String> {
+async fn run_chaos(nodes: &mut [Node], dir: &Path) -> Result<()> {
     let stats = Mutex::default();
     tokio::select! {
         biased;
@@ -196,10 +196,11 @@ async fn run_chaos(nodes: &mut [Node], dir: &Path) -> Result<(), String> {
     }
     let stats: chaos::ChaosStats = stats.into_inner().unwrap_or_else(PoisonError::into_inner);
     println!("\nstopping; {stats}");
-    if stats.has_lost_writes() { Err("writes were lost".into()) } else { Ok(()) }
+    ensure!(!stats.has_lost_writes(), "writes were lost");
+    Ok(())
 }
 
-async fn wait_until_ready(nodes: &mut [Node], dir: &Path) -> Result<(), String> {
+async fn wait_until_ready(nodes: &mut [Node], dir: &Path) -> Result<()> {
     let env = RealEnv::new().into_platform();
     let began = std::time::Instant::now();
     loop {
@@ -209,7 +210,7 @@ async fn wait_until_ready(nodes: &mut [Node], dir: &Path) -> Result<(), String> 
                 let log = dir.join(format!("node{}.log", node.number));
                 let output = fs::read_to_string(&log).unwrap_or_default();
                 let last = output.lines().last().unwrap_or("nothing").to_owned();
-                return Err(format!("node{} ended with {status}; its log {} ends: {last}", node.number, log.display()));
+                bail!("node{} ended with {status}; its log {} ends: {last}", node.number, log.display());
             }
             if waiting.is_none() {
                 waiting = converged::check_ready(&env, &node.address()).await.err();
@@ -220,9 +221,7 @@ async fn wait_until_ready(nodes: &mut [Node], dir: &Path) -> Result<(), String> 
             waiting = converged::check_fault_tolerant(&env, &nodes[0].address(), REPLICAS, members).await.err();
         }
         let Some(reason) = waiting else { return Ok(()) };
-        if began.elapsed() > START_TIMEOUT {
-            return Err(format!("not all nodes are ready after {START_TIMEOUT:?}: {reason}; logs are in {}", dir.display()));
-        }
+        ensure!(began.elapsed() <= START_TIMEOUT, "not all nodes are ready after {START_TIMEOUT:?}: {reason:#}; logs are in {}", dir.display());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -7,6 +7,7 @@ mod trust;
 
 use std::{net::IpAddr, sync::Arc};
 
+use anyhow::{Result, bail, ensure};
 use futures_util::future::join_all;
 use matrixkv_base::config::{Config, SecurityConfig};
 pub use matrixkv_ctl::security::{
@@ -34,7 +35,7 @@ pub struct PortSecurity {
 
 /// Loads the node's secret or certificates, and completes `config` from the secret. Fails if untrusted clients could
 /// reach the data. `config.http_address` must be set.
-pub async fn secure_ports(config: &mut Config) -> Result<PortSecurity, String> {
+pub async fn secure_ports(config: &mut Config) -> Result<PortSecurity> {
     let tls = read_tls(config)?;
     let security = &config.security;
     if tls.is_some() && (security.client_cert_auth || security.token_auth) {
@@ -51,19 +52,17 @@ pub async fn secure_ports(config: &mut Config) -> Result<PortSecurity, String> {
         });
     }
     if tls.is_some() {
-        if is_exposed {
-            return Err(format!("{risk}. Set client-cert-auth, token-auth or insecure to true in [security]"));
-        }
+        ensure!(!is_exposed, "{risk}. Set client-cert-auth, token-auth or insecure to true in [security]");
         return Ok(PortSecurity { tls, ..PortSecurity::default() });
     }
 
     // Do not trust the container's network in Kubernetes, where it is shared by all pods regardless of their owner.
     let is_in_container = super::is_in_image() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_none();
     if is_exposed && !is_in_container && security.trusted_networks.is_empty() {
-        return Err(format!(
+        bail!(
             "this node has no credentials, and its {} is not a loopback address. {CREDENTIALS_HINT}",
             exposed[0]
-        ));
+        );
     }
     let callers = TrustedCallers::new(security.trusted_networks.clone(), is_in_container);
     if is_exposed {
@@ -90,7 +89,7 @@ async fn exposed_ports(config: &Config) -> Vec<&'static str> {
 
 /// Fails if this node would reject connections from itself or a peer. Such a node would still pass its health check, so
 /// a rolling upgrade would continue until the cluster falls apart.
-async fn check_peers(config: &Config, callers: &TrustedCallers) -> Result<(), String> {
+async fn check_peers(config: &Config, callers: &TrustedCallers) -> Result<()> {
     let mut peers = vec![config.addr_advertise_raft.clone()];
     peers.extend(config.join_addresses());
     peers.extend(config.external_addresses());
@@ -100,9 +99,9 @@ async fn check_peers(config: &Config, callers: &TrustedCallers) -> Result<(), St
         if let Some(address) = addresses.first()
             && !addresses.iter().any(|ip| callers.admits(ip.to_canonical(), true))
         {
-            return Err(format!(
+            bail!(
                 "this node has no credentials, and would refuse the node {peer} at {address}. {CREDENTIALS_HINT}"
-            ));
+            );
         }
     }
     Ok(())
@@ -110,14 +109,14 @@ async fn check_peers(config: &Config, callers: &TrustedCallers) -> Result<(), St
 
 /// Loads the TLS configuration of a node that has a secret or certificates. If the secret has an admin token, its hash
 /// is stored in `config`.
-pub fn read_tls(config: &mut Config) -> Result<Option<Tls>, String> {
+pub fn read_tls(config: &mut Config) -> Result<Option<Tls>> {
     if let Some(path) = config.security.secret_path.clone() {
         if let Some(token) = Secret::read(&path)?.token {
             let hash = digest(&SHA256, token.as_bytes());
             config.security.set_first_admin(hash.as_ref().try_into().expect("SHA-256 has 32 bytes"));
         }
         let subject = Box::new(Subject::node(config.own_hosts()));
-        return Tls::issue_for_node(path, subject, config.security.client_cert_auth).map(Some);
+        return Ok(Some(Tls::issue_for_node(path, subject, config.security.client_cert_auth)?));
     }
     let SecurityConfig { ca_path: Some(ca), cert_path: Some(cert), key_path: Some(key), client_cert_auth, .. } =
         &config.security
@@ -133,5 +132,5 @@ pub fn read_tls(config: &mut Config) -> Result<Option<Tls>, String> {
             config.client_url_address(),
         ]);
     }
-    Tls::read_for_node(files, *client_cert_auth, &Vec::from_iter(addresses.iter().map(String::as_str))).map(Some)
+    Ok(Some(Tls::read_for_node(files, *client_cert_auth, &Vec::from_iter(addresses.iter().map(String::as_str)))?))
 }

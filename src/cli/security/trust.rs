@@ -9,7 +9,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use matrixkv_env::real::CallerFilter;
+use matrixkv_env::real::{CallerFilter, UntrustedCaller};
 
 use super::interfaces::{self, InterfaceAddress};
 
@@ -97,15 +97,15 @@ impl TrustedCallers {
 }
 
 impl CallerFilter for TrustedCallers {
-    fn check(&self, caller: IpAddr, local: IpAddr, is_peer_port: bool) -> Result<(), String> {
+    fn check(&self, caller: IpAddr, local: IpAddr, is_peer_port: bool) -> Result<(), UntrustedCaller> {
         if caller == local || self.admits(caller, is_peer_port) {
             return Ok(());
         }
         self.record_refusal(caller);
-        Err(format!(
+        Err(UntrustedCaller(format!(
             "this node has no credentials, and does not trust the address {caller}. Nothing was done. To admit it, start \
              the nodes with --secret, or add it to security.trusted-networks"
-        ))
+        )))
     }
 
     fn is_container(&self, caller: IpAddr) -> bool {
