@@ -95,11 +95,10 @@ impl How {
     }
 
     fn text(self, binary: &Path, seed: u64) -> Result<String, String> {
-        let file = std::env::temp_dir().join(format!("matrixkv-sim-{}-{seed}.trace", std::process::id()));
+        let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let file = directory.path().join("trace");
         self.run(binary, seed, &["--hash-only", "--trace", &file.display().to_string()])?;
-        let text = fs::read_to_string(&file).map_err(|error| format!("{}: {error}", file.display()));
-        fs::remove_file(&file).ok();
-        text
+        fs::read_to_string(&file).map_err(|error| format!("{}: {error}", file.display()))
     }
 
     /// A failing seed has a trace as well, so the exit status does not matter; the output does.

@@ -308,9 +308,9 @@ mod tests {
         let file = PlanFile::parse(text).expect("what is printed can be run");
         assert_eq!((&file.knobs, &file.plan, file.breaks), (&report.knobs, &report.plan, Some(Invariant::Stopped)));
 
-        let folder = std::env::temp_dir().join(format!("matrixkv-report-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        report.keep_plan(&folder);
+        let directory = tempfile::tempdir().unwrap();
+        let folder = directory.path();
+        report.keep_plan(folder);
         let path = folder.join("failed-3.toml");
         assert!(report.to_string().ends_with(&format!("run --plan {}", path.display())), "{report}");
 
@@ -321,11 +321,10 @@ mod tests {
             report.again()
         };
         let other = Plan::empty(Duration::from_secs(6));
-        assert!(kept(file.plan.clone(), &folder).ends_with("/failed-3.toml"));
-        assert!(kept(other.clone(), &folder).ends_with("/failed-3-2.toml"));
+        assert!(kept(file.plan.clone(), folder).ends_with("/failed-3.toml"));
+        assert!(kept(other.clone(), folder).ends_with("/failed-3-2.toml"));
         std::fs::create_dir(folder.join("a b")).unwrap();
         assert!(kept(other, &folder.join("a b")).ends_with("/a b/failed-3.toml'"));
         assert_eq!(PlanFile::read(&path), Ok(file));
-        std::fs::remove_dir_all(&folder).unwrap();
     }
 }
