@@ -339,8 +339,10 @@ pub struct Place {
     pub bind: String,
     /// How others reach it.
     pub host: String,
-    /// Its HTTP port; the inner ones are the five behind it.
+    /// Its HTTP port; the inner ones that it advertises are the five behind it.
     pub port: u16,
+    /// How far the inner ports that it binds are above those that it advertises. Zero unless proxies have the latter.
+    pub bind_offset: u16,
     /// Its data folder.
     pub data: String,
 }
@@ -348,7 +350,7 @@ pub struct Place {
 impl Place {
     /// Where a simulated node is first.
     pub(crate) fn simulated(node: usize) -> Self {
-        Place { bind: "0.0.0.0".into(), host: Knobs::host(node), port: HTTP_PORT, data: "/data/matrixkv".into() }
+        Place { bind: "0.0.0.0".into(), host: Knobs::host(node), port: HTTP_PORT, bind_offset: 0, data: "/data/matrixkv".into() }
     }
 }
 

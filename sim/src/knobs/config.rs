@@ -72,21 +72,21 @@ impl Knobs {
 
     /// The configuration of `node` as text, where `place` says where each node is.
     pub(crate) fn config_text_at(&self, node: usize, place: &dyn Fn(usize) -> Place) -> String {
-        let Place { bind, host, port, data } = place(node);
+        let Place { bind, host, port, bind_offset, data } = place(node);
         let ms = |duration: Duration| format!("\"{}ms\"", duration.as_millis());
         let members = self.prophet_nodes;
         let others: Vec<_> = (0..members).filter(|member| *member != node).map(place).collect();
         let membership = match (node < members, self.uses_peers()) {
-            (true, false) => member_keys(&bind, port),
+            (true, false) => member_keys(&bind, port + bind_offset),
             // The URLs that follow from `peers` have the usual ports, and a fault may have changed those.
-            (true, true) => member_keys(&bind, port) + &external_keys(&others),
+            (true, true) => member_keys(&bind, port + bind_offset) + &external_keys(&others),
             (false, _) => external_keys(&others),
         };
         let join = if node == 0 && !self.uses_peers() { &[] } else { &others[..] };
         let etcd = if node < members { etcd_section(place(node), join) } else { String::new() };
         format!(
-            "{operations}addr-raft = \"{bind}:{raft}\"\naddr-advertise-raft = \"{host}:{raft}\"\n\
-             addr-client = \"{bind}:{client}\"\naddr-advertise-client = \"{host}:{client}\"\n\
+            "{operations}addr-raft = \"{bind}:{bound_raft}\"\naddr-advertise-raft = \"{host}:{raft}\"\n\
+             addr-client = \"{bind}:{bound_client}\"\naddr-advertise-client = \"{host}:{client}\"\n\
              dir-data = {data:?}\nlabels = {labels}\n\
              {redis}{etcd_api}{security}[raft]\ntick-interval = {tick}\nheartbeat-ticks = {heartbeat}\nelection-timeout-ticks = {election}\n\
              quiet-after-ticks = {quiet}\nbatch-bytes-max = {batch}\nmax-inflight-msgs = {inflight}\n\
@@ -117,6 +117,8 @@ impl Knobs {
             reserve = self.disk_reserve(),
             raft = port + 1,
             client = port + 2,
+            bound_raft = port + bind_offset + 1,
+            bound_client = port + bind_offset + 2,
             redis = self.redis_section(place(node)),
             // Several nodes without TLS take users only on a trusted network.
             security = if self.has_users { "[security]\ntrusted-networks = [\"127.0.0.0/8\"]\n" } else { "" },
@@ -159,15 +161,17 @@ fn external_keys(members: &[Place]) -> String {
     format!("external-etcd = {urls:?}\n")
 }
 
-fn etcd_section(Place { bind, host, port, .. }: Place, join: &[Place]) -> String {
+fn etcd_section(Place { bind, host, port, bind_offset, .. }: Place, join: &[Place]) -> String {
     let join: Vec<_> = join.iter().map(|Place { host, port, .. }| format!("http://{host}:{}", port + 5)).collect();
     format!(
         "rpc-advertise-addr = \"{host}:{rpc}\"\n[prophet.embed-etcd]\njoin = \"{join}\"\n\
-         client-urls = \"http://{bind}:{urls}\"\nadvertise-client-urls = \"http://{host}:{urls}\"\n\
-         peer-urls = \"http://{bind}:{peers}\"\nadvertise-peer-urls = \"http://{host}:{peers}\"\n",
+         client-urls = \"http://{bind}:{bound_urls}\"\nadvertise-client-urls = \"http://{host}:{urls}\"\n\
+         peer-urls = \"http://{bind}:{bound_peers}\"\nadvertise-peer-urls = \"http://{host}:{peers}\"\n",
         join = join.join(","),
         rpc = port + 3,
         urls = port + 4,
         peers = port + 5,
+        bound_urls = port + bind_offset + 4,
+        bound_peers = port + bind_offset + 5,
     )
 }

@@ -111,6 +111,39 @@ fn a_command_orders_faults_and_healing() {
 }
 
 #[test]
+fn the_links_between_nodes_are_cut_and_delayed() {
+    if !is_command("the_links_between_nodes_are_cut_and_delayed", "0") {
+        return;
+    }
+    let order = |line, body| assert_eq!(ask("MATRIXKV_CHAOS", line, body).unwrap().0, 200, "{line} {body}");
+    let nodes = std::env::var("MATRIXKV_NODES").unwrap();
+    let nodes = Vec::from_iter(nodes.split(','));
+    let takes_write = |node: usize| {
+        let request = "PUT /kv/a HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\ncontent-length: 1\r\n\r\n1";
+        exchange_at(nodes[node], request).starts_with("HTTP/1.1 200")
+    };
+    let eventually = |what: &str, holds: &dyn Fn() -> bool| {
+        let began = Instant::now();
+        while !holds() {
+            assert!(began.elapsed() < Duration::from_secs(60), "timed out waiting until {what}");
+        }
+    };
+
+    order("POST /fault", r#"{"fault": "isolate", "node": "node0", "lasts": "10m"}"#);
+    eventually("the isolated node fails a write", &|| !takes_write(0));
+    eventually("the majority takes a write", &|| takes_write(1));
+    assert!(!takes_write(0), "the isolated node has reached the majority");
+    order("POST /heal", "");
+    eventually("the healed node takes a write", &|| takes_write(0));
+
+    order("POST /fault", r#"{"fault": "delay", "links": {"latency": ["100ms", "100ms"]}, "lasts": "10m"}"#);
+    eventually("a write takes a round trip between two nodes", &|| {
+        let began = Instant::now();
+        takes_write(0) && began.elapsed() >= Duration::from_millis(200)
+    });
+}
+
+#[test]
 fn each_address_that_a_node_names_has_the_faults() {
     let has_second_host = TcpListener::bind("127.0.0.2:0").is_ok();
     if !has_second_host {

@@ -87,7 +87,7 @@ async fn course(
         etcd.push(front.open_etcd(node).await?);
     }
     cluster.begin_plan();
-    cluster.begin();
+    cluster.begin().await?;
     tokio::select! {
         biased;
         _ = interruption() => return Ok(None),

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Options, cluster::ProcessCluster, nemesis, proxies, proxies::CONNECTIONS, say};
+use super::{Options, cluster::ProcessCluster, nemesis, say};
 use crate::{
     cluster::Cluster,
     foreign::ForeignStore,
@@ -82,17 +82,11 @@ async fn full_disk(cluster: &ProcessCluster, folder: &Path) -> String {
 /// Runs the plan. Whether the store takes writes afterwards.
 async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore) -> Result<bool, String> {
     let plan = &options.plan;
-    proxies::begin(cluster, store.file.has_peer_port()).await?;
-    cluster.begin();
+    cluster.begin().await?;
     wait_until_ready(cluster, store).await?;
     say(&format!("each node of {} answers", store.file.name));
     cluster.begin_plan();
     under_faults::<nemesis::Tasks, _>(cluster, plan, async {}).await?;
-    if store.file.nodes > 1 && cluster.record().counters().get(CONNECTIONS) == 0 {
-        say(
-            "no node was ever cut off: none has reached another one through {proxy} or {peers}, as far as /proc or lsof show",
-        );
-    }
     // The reads may show a write that was lost. A node that does not answer them breaks no promise.
     let until = cluster.since() + LAST_READS_MAX;
     if let Err(why) = workload::read_all(cluster.clone(), options.knobs.clients, until).await {

@@ -13,6 +13,7 @@
 mod cluster;
 mod command;
 mod control;
+mod dialler;
 mod foreign;
 mod front;
 mod leaders;
@@ -25,7 +26,6 @@ mod reaper;
 mod request;
 mod software;
 mod traffic;
-mod wires;
 
 use std::{
     io::{self, Write},
@@ -158,6 +158,12 @@ fn with_cluster<T>(
         let cluster = ProcessCluster::new(options, print)?;
         let result = course(&cluster).await;
         cluster.kill_all().await;
+        if result.is_ok() && !interrupt::is_interrupted() && options.knobs.nodes > 1 && !proxies::saw_a_node(&cluster) {
+            let way = if cluster.foreign().is_some() { "{proxy} or {peers}" } else { "a proxy" };
+            print(&format!(
+                "no node was ever cut off: none has reached another one through {way}, as far as /proc or lsof show"
+            ));
+        }
         Ok((cluster, result?))
     })
 }
@@ -178,7 +184,7 @@ async fn interruption() -> Signal {
 async fn course(cluster: &ProcessCluster, options: &Options) -> Result<(), String> {
     let Options { knobs, plan, .. } = options;
     cluster.begin_plan();
-    cluster.begin();
+    cluster.begin().await?;
     let mirror = (!knobs.old_builds).then(|| Mirror::start(cluster, plan.heal_at));
     let convergence = demand_full_replication(cluster);
     let converged = under_faults::<nemesis::Tasks, _>(cluster, plan, convergence).await?;

@@ -4,20 +4,26 @@
 
 use std::{
     net::{Ipv4Addr, TcpListener},
-    ops::Range,
+    ops::{Range, RangeInclusive},
     path::{Path, PathBuf},
 };
 
 use crate::{foreign::Ports, knobs::Place, run::is_quick_build};
 
-/// Ports of a node: HTTP, the five inner ones, the hook's, those for clients of Redis and etcd, and a reserved one.
-pub const PORTS: u16 = 10;
+/// Ports of a node: HTTP, the proxies of the five inner ones, a reserved one, those for clients of Redis and etcd, and
+/// the five inner ones themselves.
+pub const PORTS: u16 = 14;
 
-/// The port at which a node hears its peers is so far from the HTTP port.
+/// How far the ports at which other nodes reach a MatrixKV node are from its HTTP port. Proxies listen there. Nodes
+/// never dial each other's HTTP port: they discover Prophet's members at its client URL, which is one of these.
+pub const INNER: RangeInclusive<u16> = 1..=5;
+
+/// The advertised port for raft messages is so far from the HTTP port.
 pub const RAFT: u16 = 1;
 
-/// The hook's port is so far from the HTTP port.
-pub const HOOK: u16 = 6;
+/// A MatrixKV node binds each inner port so far above that of its proxy. Both are on 127.0.0.1, since macOS has no
+/// other loopback address.
+pub const BIND_OFFSET: u16 = 8;
 
 /// Ports from here on are tried, below those that systems hand out by themselves.
 const FIRST_PORT: u16 = 20_000;
@@ -25,8 +31,8 @@ const FIRST_PORT: u16 = 20_000;
 /// How many blocks are tried.
 const BLOCKS: u16 = 100;
 
-/// The last port of a node holds its place until all others are open, also against another run.
-const RESERVED: u16 = PORTS - 1;
+/// The port so far from the HTTP port holds a node's place until all others are open, also against another run.
+const RESERVED: u16 = 6;
 
 /// Where the nodes of a run are.
 pub struct Places {
@@ -52,7 +58,7 @@ impl Places {
     pub fn of(&self, node: usize) -> Place {
         let data = self.folder.join(format!("node{node}")).display().to_string();
         let host = Ipv4Addr::LOCALHOST.to_string();
-        Place { bind: host.clone(), host, port: self.first + PORTS * node as u16, data }
+        Place { bind: host.clone(), host, port: self.first + PORTS * node as u16, bind_offset: BIND_OFFSET, data }
     }
 
     /// `host:port` of one of `node`'s ports.
@@ -87,7 +93,8 @@ impl Places {
 fn reserve(block: Range<u16>) -> Option<Vec<TcpListener>> {
     let bind = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
     let reserved = block.clone().skip(RESERVED.into()).step_by(PORTS.into()).map(bind).collect::<Option<_>>()?;
-    block.filter(|port| port % PORTS != RESERVED).all(|port| bind(port).is_some()).then_some(reserved)
+    let mut others = block.clone().filter(|port| (port - block.start) % PORTS != RESERVED);
+    others.all(|port| bind(port).is_some()).then_some(reserved)
 }
 
 /// The server's program: the one beside this one, or else the one on `PATH`. Under `cargo run` it is built first, as

@@ -21,8 +21,6 @@ pub struct Process {
     pub state: NodeState,
     /// Whether it is asked to stop.
     pub is_stopping: bool,
-    /// The number of the last cuts that it knows of.
-    pub sent: u64,
     /// Whether it was ever started.
     pub was_started: bool,
 }
@@ -30,7 +28,7 @@ pub struct Process {
 impl Process {
     /// It was never started.
     pub fn new() -> Self {
-        Process { child: None, state: NodeState::Down, is_stopping: false, sent: 0, was_started: false }
+        Process { child: None, state: NodeState::Down, is_stopping: false, was_started: false }
     }
 
     /// Starts it with `command`. Its output is added to the file `log`.
@@ -47,7 +45,7 @@ impl Process {
             .kill_on_drop(true);
         let program = command.as_std().get_program().display().to_string();
         let child = command.spawn().map_err(|error| format!("cannot start {program}: {error}"))?;
-        *self = Process { child: Some(child), state: NodeState::Up, is_stopping: false, sent: 0, was_started: true };
+        *self = Process { child: Some(child), state: NodeState::Up, is_stopping: false, was_started: true };
         Ok(())
     }
 

@@ -1,11 +1,21 @@
-//! Cuts and delays between nodes that know nothing of them: each node reaches the others through proxies on loopback.
+//! Cuts, resets and delays between nodes that know nothing of them: each node reaches the others through proxies on
+//! loopback. The proxies imitate TCP:
 //!
-//! Bytes that a cut holds back arrive after it, as TCP repeats them. A connection that is made while either direction
-//! is cut reaches its node after the cut.
+//! - A cut holds back the bytes of one direction, and they arrive after it, as TCP would retransmit them.
+//! - A connection breaks once either direction has been cut for [`ACK_TIMEOUT`], since acknowledgements travel in the
+//!   opposite direction.
+//! - A new connection does not reach its node while either direction is cut, and is closed after [`CONNECT_TIMEOUT`].
+//! - A connection to a dead node opens, and closes at once. That is enough for MatrixKV's fast failover, which treats a
+//!   connection that closes during the handshake like one that is refused.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "real sockets at the edge")]
 
-use std::{collections::BTreeMap, fs, net::Ipv4Addr, path::Path, sync::Mutex, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+    sync::Mutex,
+    time::Duration,
+};
 
 use matrixkv::types::Rng;
 use tokio::{
@@ -14,34 +24,56 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    process::Command,
-    task::AbortHandle,
+    sync::{mpsc, watch},
+    task::{AbortHandle, spawn_blocking},
+    time::{Instant, sleep_until, timeout},
 };
 
-use super::{cluster::ProcessCluster, lock};
+use super::{cluster::ProcessCluster, dialler, lock};
 use crate::cluster::Cluster;
 
-/// How often a connection looks whether its link is still cut.
-const GLANCE: Duration = Duration::from_millis(10);
+/// How long a connection survives a cut. MatrixKV tells the kernel to wait this long for an acknowledgement.
+const ACK_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// How long a new connection waits for a cut to be mended.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The pause after a connection could not be accepted.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The counter of connections that cuts and delays can reach.
-pub const CONNECTIONS: &str = "connections between nodes";
+const CONNECTIONS: &str = "connections between nodes";
 
 /// Bytes that travel together at most.
 const CHUNK_BYTES: usize = 64 << 10;
 
+/// Chunks that are in flight in one direction of a connection at most. Beyond that the sender has to wait.
+const CHUNKS_MAX: usize = 64;
+
 /// From one node to another.
 type Direction = (usize, usize);
 
-/// The connections between nodes, and how long their bytes take.
+/// The connections between nodes, and the faults that act on them.
 #[derive(Default)]
 pub struct Proxies {
     connections: Mutex<Vec<(Direction, AbortHandle)>>,
+    cuts: watch::Sender<BTreeSet<Direction>>,
     /// The shortest and the longest time, where there is a delay.
     latencies: Mutex<BTreeMap<Direction, (Duration, Duration)>>,
 }
 
 impl Proxies {
+    /// Cuts or mends one direction. Returns whether that is a change.
+    pub fn set_cut(&self, direction: Direction, is_cut: bool) -> bool {
+        self.cuts.send_if_modified(|cuts| if is_cut { cuts.insert(direction) } else { cuts.remove(&direction) })
+    }
+
+    /// Ends all cuts and delays. Returns the directions that were cut.
+    pub fn mend_all(&self) -> BTreeSet<Direction> {
+        self.set_latencies(BTreeMap::new());
+        self.cuts.send_replace(BTreeSet::new())
+    }
+
     /// From now on bytes take so long.
     pub fn set_latencies(&self, latencies: BTreeMap<Direction, (Duration, Duration)>) {
         *lock(&self.latencies) = latencies;
@@ -60,115 +92,131 @@ impl Proxies {
         connections.retain(|(_, task)| !task.is_finished());
         connections.push((direction, task));
     }
+
+    /// Whether any direction from or to `node` is cut.
+    fn has_cut_at(&self, node: usize) -> bool {
+        self.cuts.borrow().iter().any(|(from, to)| *from == node || *to == node)
+    }
+
+    /// Waits until one of `directions` is cut.
+    async fn wait_until_cut(&self, directions: &[Direction]) {
+        // This cannot fail, since `self` has the sender.
+        let _ = self.cuts.subscribe().wait_for(|cuts| directions.iter().any(|one| cuts.contains(one))).await;
+    }
+
+    /// Waits until none of `directions` is cut.
+    async fn wait_until_mended(&self, directions: &[Direction]) {
+        let _ = self.cuts.subscribe().wait_for(|cuts| !directions.iter().any(|one| cuts.contains(one))).await;
+    }
+
+    /// Waits until `link` has had a cut direction for [`ACK_TIMEOUT`] without a break.
+    async fn wait_until_timed_out(&self, link: &[Direction]) {
+        loop {
+            self.wait_until_cut(link).await;
+            if timeout(ACK_TIMEOUT, self.wait_until_mended(link)).await.is_err() {
+                return;
+            }
+        }
+    }
 }
 
-/// Opens the proxies of all nodes. Nodes without a port of their own for each other use that of the clients.
-pub async fn begin(cluster: &ProcessCluster, has_peer_port: bool) -> Result<(), String> {
-    for node in 0..cluster.knobs().nodes {
-        let ports = cluster.places().ports(node);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports.proxy)).await;
-        let listener = listener.map_err(|error| format!("cannot listen on port {}: {error}", ports.proxy))?;
-        let port = if has_peer_port { ports.peers } else { ports.clients };
-        cluster.run(serve(cluster.clone(), node, listener, port));
-    }
+/// Whether a proxy has recognised a connection as coming from another node. Otherwise no cut has had any effect.
+pub fn saw_a_node(cluster: &ProcessCluster) -> bool {
+    cluster.record().counters().get(CONNECTIONS) > 0
+}
+
+/// Opens a proxy at `proxy_port` that leads to `node_port`, where `node` listens.
+pub async fn open(cluster: &ProcessCluster, node: usize, proxy_port: u16, node_port: u16) -> Result<(), String> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, proxy_port)).await;
+    let listener = listener.map_err(|error| format!("cannot listen on port {proxy_port}: {error}"))?;
+    cluster.run(serve(Proxy { cluster: cluster.clone(), node, proxy_port, node_port }, listener));
     Ok(())
 }
 
-/// Leads the connections that arrive at `listener` to `port`, where `node` listens.
-async fn serve(cluster: ProcessCluster, node: usize, listener: TcpListener, port: u16) {
-    let own_port = listener.local_addr().expect("the listener is bound").port();
+/// The proxy of one port of a node.
+#[derive(Clone)]
+struct Proxy {
+    cluster: ProcessCluster,
+    node: usize,
+    proxy_port: u16,
+    node_port: u16,
+}
+
+async fn serve(proxy: Proxy, listener: TcpListener) {
     loop {
         let Ok((stream, address)) = listener.accept().await else {
-            cluster.sleep(GLANCE).await;
+            proxy.cluster.sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        // A process that is no node is never cut off.
-        let from = dialler(&cluster, address.port(), own_port).await.unwrap_or(node);
-        cluster.record().count(CONNECTIONS, u64::from(from != node));
-        let task = tokio::spawn(carry(cluster.clone(), (from, node), stream, port));
-        cluster.proxies().add((from, node), task.abort_handle());
+        drop(tokio::spawn(admit(proxy.clone(), stream, address.port())));
     }
 }
 
-async fn carry(cluster: ProcessCluster, (from, to): Direction, stream: TcpStream, port: u16) {
-    while cluster.is_cut(from, to) || cluster.is_cut(to, from) {
-        cluster.sleep(GLANCE).await;
-    }
-    let Ok(reached) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await else { return };
-    // An error means that the connection has ended already.
-    let _ = (stream.set_nodelay(true), reached.set_nodelay(true));
-    let ((read, write), (read_back, write_back)) = (stream.into_split(), reached.into_split());
-    tokio::join!(copy(&cluster, (from, to), read, write_back), copy(&cluster, (to, from), read_back, write));
-}
-
-async fn copy(cluster: &ProcessCluster, direction: Direction, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
-    let mut bytes = vec![0; CHUNK_BYTES];
-    let mut rng = Rng::new(cluster.seed());
-    loop {
-        let read = from.read(&mut bytes).await.unwrap_or(0);
-        let latency = lock(&cluster.proxies().latencies).get(&direction).copied();
-        if let Some((low, high)) = latency {
-            cluster.sleep(rng.duration(low, high)).await;
-        }
-        // The end of a connection is held back as well.
-        while cluster.is_cut(direction.0, direction.1) {
-            cluster.sleep(GLANCE).await;
-        }
-        if read == 0 || to.write_all(&bytes[..read]).await.is_err() {
-            return;
-        }
-    }
-}
-
-/// The node that has a connection from `port` to `to`.
-async fn dialler(cluster: &ProcessCluster, port: u16, to: u16) -> Option<usize> {
-    if !Path::new("/proc/net/tcp").exists() {
-        let group = group_by_lsof(port, to).await?;
-        return cluster.groups().iter().position(|one| *one == Some(group));
-    }
-    let socket = format!("socket:[{}]", inode(port, to)?);
+/// Connects `stream`, which comes from `source_port`, to the node. Returns `None`, and thereby closes the stream, if
+/// the node is dead or stays cut off.
+async fn admit(proxy: Proxy, stream: TcpStream, source_port: u16) -> Option<()> {
+    let Proxy { cluster, node, proxy_port, node_port } = proxy;
+    let address = (Ipv4Addr::LOCALHOST, node_port);
+    // Connect before the slow search for the dialler, so that a dead node looks dead at once. Behind a cut it must
+    // not, so with a cut the dialler has to be known first.
+    let early = if cluster.proxies().has_cut_at(node) { None } else { Some(TcpStream::connect(address).await.ok()?) };
     let groups = cluster.groups();
-    fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {
-        let pid = entry.file_name().to_str()?.parse().ok()?;
-        let group = group_of(pid)?;
-        let node = groups.iter().position(|one| *one == Some(group))?;
-        let mut files = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-        let has_it = files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == &*socket));
-        has_it.then_some(node)
-    })
+    let found = spawn_blocking(move || dialler::find(&groups, source_port, proxy_port)).await.ok()?;
+    // A process that is no node is never cut off.
+    let from = found.unwrap_or(node);
+    cluster.record().count(CONNECTIONS, u64::from(from != node));
+    let link = [(from, node), (node, from)];
+    timeout(CONNECT_TIMEOUT, cluster.proxies().wait_until_mended(&link)).await.ok()?;
+    let reached = match early {
+        Some(reached) => reached,
+        None => TcpStream::connect(address).await.ok()?,
+    };
+    let task = tokio::spawn(carry(cluster.clone(), link, stream, reached));
+    cluster.proxies().add((from, node), task.abort_handle());
+    Some(())
 }
 
-/// The process group that has a connection from `port` to `to`, on a system such as macOS. `lsof` prints `gGROUP` for
-/// each process, and then `nHOST:PORT->HOST:PORT` for each of its sockets.
-async fn group_by_lsof(port: u16, to: u16) -> Option<i32> {
-    let output = Command::new("lsof").args(["-nP", "-Fgn", &format!("-iTCP:{port}")]).output().await.ok()?;
-    let mut group = None;
-    for line in String::from_utf8_lossy(&output.stdout).lines() {
-        if let Some(number) = line.strip_prefix('g') {
-            group = number.parse().ok();
-        } else if line.contains(&format!(":{port}->")) && line.ends_with(&format!(":{to}")) {
-            return group;
-        }
+/// Copies both directions of a connection until it closes or times out. `link` begins with the dialler's direction.
+async fn carry(cluster: ProcessCluster, link: [Direction; 2], dialled: TcpStream, reached: TcpStream) {
+    // An error means that the connection has ended already.
+    let _ = (dialled.set_nodelay(true), reached.set_nodelay(true));
+    let (from_dialler, to_dialler) = dialled.into_split();
+    let (from_node, to_node) = reached.into_split();
+    let both = async {
+        tokio::join!(copy(&cluster, link[0], from_dialler, to_node), copy(&cluster, link[1], from_node, to_dialler));
+    };
+    tokio::select! {
+        () = both => {}
+        () = cluster.proxies().wait_until_timed_out(&link) => {}
     }
-    None
 }
 
-/// The number of the socket that has a connection from `port` to `to`, as Linux lists it:
-/// `sl local_address rem_address st tx_queue:rx_queue tr:tm->when retrnsmt uid timeout inode`.
-fn inode(port: u16, to: u16) -> Option<u64> {
-    let has_port = |address: &str, port: u16| address.ends_with(&format!(":{port:04X}"));
-    ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|path| {
-        let list = fs::read_to_string(path).ok()?;
-        list.lines().find_map(|line| {
-            let columns: Vec<_> = line.split_whitespace().collect();
-            let [_, local, remote, _, _, _, _, _, _, inode, ..] = columns[..] else { return None };
-            (has_port(local, port) && has_port(remote, to)).then(|| inode.parse().ok())?
-        })
-    })
-}
-
-/// The group of a process. Its name, which is in brackets before, may have any characters.
-fn group_of(pid: i32) -> Option<i32> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(") ")?.1.split(' ').nth(2)?.parse().ok()
+/// Copies one direction. Reading goes on while chunks wait for their time, so that their delays do not add up.
+async fn copy(cluster: &ProcessCluster, direction: Direction, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
+    let (sender, mut in_flight) = mpsc::channel::<(Option<Instant>, Vec<u8>)>(CHUNKS_MAX);
+    let reading = async move {
+        let mut bytes = vec![0; CHUNK_BYTES];
+        let mut rng = Rng::new(cluster.seed());
+        loop {
+            let read = from.read(&mut bytes).await.unwrap_or(0);
+            let latency = lock(&cluster.proxies().latencies).get(&direction).copied();
+            let due = latency.map(|(low, high)| Instant::now() + rng.duration(low, high));
+            // An empty chunk is the end of the connection, which is delayed and held back like any bytes.
+            if sender.send((due, bytes[..read].to_vec())).await.is_err() || read == 0 {
+                return;
+            }
+        }
+    };
+    let writing = async move {
+        while let Some((due, chunk)) = in_flight.recv().await {
+            if let Some(due) = due {
+                sleep_until(due).await;
+            }
+            cluster.proxies().wait_until_mended(&[direction]).await;
+            if to.write_all(&chunk).await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::join!(reading, writing);
 }

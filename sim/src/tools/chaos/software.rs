@@ -7,7 +7,7 @@ use std::{fs, os::unix::fs::DirBuilderExt, path::PathBuf, sync::Arc};
 use matrixkv::planted::Bug;
 use tokio::process::Command;
 
-use super::places::{HOOK, Places};
+use super::places::{BIND_OFFSET, INNER, Places};
 use crate::{foreign::ForeignStore, knobs::Knobs};
 
 /// The software of all nodes.
@@ -61,6 +61,21 @@ impl Software {
         Ok(())
     }
 
+    /// The ports at which other nodes reach `node`: for each the port of the proxy, and the port that the node binds.
+    pub fn proxied_ports(&self, node: usize, places: &Places) -> Vec<(u16, u16)> {
+        match self {
+            Software::Own(_) => {
+                let http = places.of(node).port;
+                INNER.map(|inner| (http + inner, http + inner + BIND_OFFSET)).collect()
+            }
+            Software::Foreign(store) => {
+                let ports = places.ports(node);
+                // Nodes without a port of their own for each other use that of the clients.
+                vec![(ports.proxy, if store.file.has_peer_port() { ports.peers } else { ports.clients })]
+            }
+        }
+    }
+
     /// The command that starts `node`.
     pub fn command(&self, node: usize, knobs: &Knobs, places: &Places, is_first: bool) -> Result<Command, String> {
         match self {
@@ -82,7 +97,6 @@ impl Server {
             .arg(format!("--addr={}", places.address(node, 0)))
             .arg(format!("--cfg={}", places.config(node).display()))
             .arg(format!("--shard-capacity={}", knobs.shard_capacity))
-            .arg(format!("--fault-hook={}", places.address(node, HOOK)))
             .arg("--die-with-parent")
             .env_remove("MATRIXKV_PLANT");
         for variable in matrixkv::config::variables() {

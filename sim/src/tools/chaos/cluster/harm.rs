@@ -1,4 +1,4 @@
-//! Faults: processes that are stopped, killed and paused, and links that are cut.
+//! Faults: processes that are stopped, killed and paused, and links that are cut, reset and delayed.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use super::{GLANCE, ProcessCluster, lock};
 use crate::{
-    chaos::{places::RAFT, wires},
+    chaos::places::{BIND_OFFSET, RAFT},
     check::Invariant,
     cluster::Cluster,
     env::NodeState,
@@ -112,56 +112,47 @@ impl Breakable for ProcessCluster {
         if a == b || !up.contains(&a) || !up.contains(&b) {
             return false;
         }
-        if self.foreign().is_some() {
-            self.0.proxies.reset(a, b);
-            return true;
-        }
-        let mut injected = false;
-        for (node, other) in [(a, b), (b, a)] {
-            let command = lock(&self.0.wires).command(&self.0.places, self.0.knobs.nodes, node, Some(other));
-            injected |= wires::send_command(&self.0.env, &self.0.places, node, &command).await;
-        }
-        injected
+        self.0.proxies.reset(a, b);
+        true
     }
 
+    /// A proxy can only delay. A fault that was drawn repeats the chances of the knobs, which real links ignore.
     fn can_have(&self, links: &Links) -> bool {
-        let takes_time_alone = [links.loss, links.duplicate, links.late] == [0.0; 3];
-        takes_time_alone && self.foreign().is_some()
+        let chances = |links: &Links| [links.loss, links.duplicate, links.late];
+        [[0.0; 3], chances(&self.0.knobs.links)].contains(&chances(links))
     }
 
     fn set_links(&self, usual: Links, single: BTreeMap<(usize, usize), Links>) {
-        let latency = |direction| single.get(&direction).unwrap_or(&usual).latency;
-        let nodes = 0..self.0.knobs.nodes;
-        let directions = nodes.clone().flat_map(|from| nodes.clone().map(move |to| (from, to)));
-        self.0.proxies.set_latencies(directions.map(|direction| (direction, latency(direction))).collect());
+        let mut latencies = BTreeMap::new();
+        for from in 0..self.0.knobs.nodes {
+            for to in 0..self.0.knobs.nodes {
+                let latency = single.get(&(from, to)).unwrap_or(&usual).latency;
+                // The latency of the knobs means that no fault acts on the link, so it is as fast as before the fault.
+                if from != to && latency != self.0.knobs.links.latency {
+                    latencies.insert((from, to), latency);
+                }
+            }
+        }
+        self.0.proxies.set_latencies(latencies);
     }
 
+    /// The node's own port, because its proxy accepts connections even while the node is down.
     fn peer_address(&self, node: usize) -> String {
-        self.0.places.address(node, RAFT)
+        self.0.places.address(node, RAFT + BIND_OFFSET)
     }
 }
 
 impl ProcessCluster {
     /// Mends every link.
     pub fn mend_all(&self) {
-        let cut = std::mem::take(&mut lock(&self.0.wires).cut);
+        let cut = self.0.proxies.mend_all();
         let now = self.since().as_nanos() as u64;
         lock(&self.0.recording).cuts.extend(cut.iter().map(|direction| (now, *direction, false)));
-        lock(&self.0.wires).number += 1;
-        self.0.proxies.set_latencies(BTreeMap::new());
         self.change_client_links(|links| *links = ClientLinks::default());
     }
 
-    /// Whether messages from `from` to `to` are lost.
-    pub fn is_cut(&self, from: usize, to: usize) -> bool {
-        lock(&self.0.wires).cut.contains(&(from, to))
-    }
-
     fn change(&self, from: usize, to: usize, is_cut: bool) {
-        let mut wires = lock(&self.0.wires);
-        let changed = if is_cut { wires.cut.insert((from, to)) } else { wires.cut.remove(&(from, to)) };
-        if changed {
-            wires.number += 1;
+        if self.0.proxies.set_cut((from, to), is_cut) {
             lock(&self.0.recording).cuts.push((self.since().as_nanos() as u64, (from, to), is_cut));
         }
     }

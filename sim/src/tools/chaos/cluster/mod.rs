@@ -19,10 +19,9 @@ use super::{
     Options, ended, lock,
     places::Places,
     process::{Process, make_folder},
-    proxies::Proxies,
+    proxies::{self, Proxies},
     reaper::Reaper,
     software::Software,
-    wires::{self, Wires},
 };
 use crate::{
     check::Invariant,
@@ -35,7 +34,7 @@ use crate::{
     world::ClientLinks,
 };
 
-/// How often it is looked whether a process has ended, and whether all know what is cut.
+/// How often it is looked whether a process has ended.
 const GLANCE: Duration = Duration::from_millis(20);
 
 /// The cluster. Cheap to clone; all clones are one.
@@ -52,7 +51,6 @@ struct Inner {
     nodes: Mutex<Vec<Process>>,
     /// `None` once the run is over. It is locked after `nodes`.
     reaper: Mutex<Option<Reaper>>,
-    wires: Mutex<Wires>,
     proxies: Proxies,
     /// `None` without a user's command.
     client_links: Mutex<Option<ClientLinks>>,
@@ -76,7 +74,6 @@ impl ProcessCluster {
             began: OnceLock::new(),
             nodes: Mutex::new((0..knobs.nodes).map(|_| Process::new()).collect()),
             reaper: Mutex::new(Some(reaper)),
-            wires: Mutex::default(),
             proxies: Proxies::default(),
             client_links: Mutex::default(),
             recording: Mutex::default(),
@@ -84,21 +81,23 @@ impl ProcessCluster {
         Ok(ProcessCluster(Arc::new(inner)))
     }
 
-    /// Starts each node at its moment, and looks after all of them from now on.
-    pub fn begin(&self) {
+    /// Opens the proxies between the nodes, starts each node at its moment, and looks after all of them from now on.
+    pub async fn begin(&self) -> Result<(), String> {
+        for node in 0..self.0.knobs.nodes {
+            for (proxy_port, node_port) in self.0.software.proxied_ports(node, &self.0.places) {
+                proxies::open(self, node, proxy_port, node_port).await?;
+            }
+        }
         for (node, at) in self.0.knobs.starts.iter().copied().enumerate() {
             let cluster = self.clone();
             self.0.env.spawn("start", async move {
                 cluster.sleep_until(at).await;
                 cluster.start(node);
             });
-            // Nodes of another store know nothing of cuts.
-            if self.foreign().is_none() {
-                self.0.env.spawn("commands", self.clone().keep_commands_sent(node));
-            }
         }
         let cluster = self.clone();
         self.0.env.spawn("watch", async move { cluster.watch().await });
+        Ok(())
     }
 
     /// The plan begins now. Until then no time passes for it.
@@ -127,24 +126,6 @@ impl ProcessCluster {
     fn tell_reaper(&self, nodes: &[Process]) {
         if let Some(reaper) = &mut *lock(&self.0.reaper) {
             reaper.set_groups(nodes.iter().filter_map(Process::group));
-        }
-    }
-
-    /// Sends `node` the cuts, whenever it does not know the newest state.
-    async fn keep_commands_sent(self, node: usize) {
-        loop {
-            let stale = {
-                let (nodes, mut wires) = (lock(&self.0.nodes), lock(&self.0.wires));
-                let stale = nodes[node].state == NodeState::Up && nodes[node].sent < wires.number;
-                stale.then(|| (wires.number, wires.command(&self.0.places, self.0.knobs.nodes, node, None)))
-            };
-            if let Some((state, command)) = stale
-                && wires::send_command(&self.0.env, &self.0.places, node, &command).await
-            {
-                let mut nodes = lock(&self.0.nodes);
-                nodes[node].sent = nodes[node].sent.max(state);
-            }
-            self.0.env.sleep(GLANCE).await;
         }
     }
 
@@ -240,7 +221,7 @@ impl ProcessCluster {
         &self.0.places
     }
 
-    /// The connections between the nodes of another store.
+    /// The connections between the nodes.
     pub fn proxies(&self) -> &Proxies {
         &self.0.proxies
     }
