@@ -1,14 +1,8 @@
 //! Admission control for routes whose responses grow with the amount of data or the size of the cluster.
 
-use axum::{
-    Router as App,
-    body::{Body, HttpBody},
-    extract::Request,
-    response::Response,
-};
+use axum_core::{body::Body, extract::Request, response::Response};
+use hyper::body::Body as _;
 use http_body_util::BodyExt;
-use hyper::service::Service;
-use hyper_util::service::TowerToHyperService;
 use matrixkv_env::within;
 use matrixkv_node::{
     budget::{Pool, PoolExhausted},
@@ -21,35 +15,36 @@ use super::{bodies::attach_to_response, error::ApiError, request::head::is_read,
 /// Bytes reserved for a cluster status response while it is being collected and its real size is unknown.
 const STATUS_RESERVATION_BYTES: usize = 32 << 10;
 
-/// Passes `request` to `app` under the limits of its route. Returns 503 if the route's pool is exhausted.
-pub(super) async fn call_with_limits(gateway: &Gateway, app: &App, mut request: Request) -> Response {
-    // Attach this connection's gateway, so that the request is attributed to the client's address. The gateway in the
-    // state of `app` is shared by all connections and has no address.
-    request.extensions_mut().insert(gateway.clone());
+/// Passes `request` to `call` under the limits of its route. Returns 503 if the route's pool is exhausted.
+pub(super) async fn call_with_limits<F: Future<Output = Response>>(
+    gateway: &Gateway,
+    request: Request,
+    call: impl FnOnce(Request) -> F,
+) -> Response {
     let response = match request.uri().path() {
-        "/scan" | "/export" => serve_scan_page(gateway, app, request).await,
-        "/ui/events" => return serve_console_events(&gateway.budget.consoles, app, request).await,
-        "/watch" | "/delete-range" => return call(app, request).await,
+        "/scan" | "/export" => serve_scan_page(gateway, call(request)).await,
+        "/ui/events" => return serve_console_events(&gateway.budget.consoles, call(request)).await,
+        "/watch" | "/delete-range" => return call(request).await,
         // These routes need no token, and their responses are short or constant.
-        "/" | "/health" | "/ready" | "/version" | "/openapi.json" => Ok(call(app, request).await),
-        path if path.starts_with("/ui") || !is_read(request.method()) => Ok(call(app, request).await),
-        _ => serve_cluster_status(&gateway.budget.status_responses, app, request).await,
+        "/" | "/health" | "/ready" | "/version" | "/openapi.json" => Ok(call(request).await),
+        path if path.starts_with("/ui") || !is_read(request.method()) => Ok(call(request).await),
+        _ => serve_cluster_status(&gateway.budget.status_responses, call(request)).await,
     };
     response.unwrap_or_else(|full| error_response(&ApiError::for_key("", full)))
 }
 
 /// Serves one page of a scan or export, after waiting up to the request deadline for a page permit.
-async fn serve_scan_page(gateway: &Gateway, app: &App, request: Request) -> Result<Response, PoolExhausted> {
+async fn serve_scan_page(gateway: &Gateway, handler: impl Future<Output = Response>) -> Result<Response, PoolExhausted> {
     let _permit = within(&gateway.env, gateway.limits.request_deadline, gateway.budget.pages.reserve(1))
         .await
         .ok_or(PoolExhausted)?;
-    Ok(call(app, request).await)
+    Ok(handler.await)
 }
 
-/// Serves a cluster status request, and charges the response to the memory pool `views` until the client has read it.
-async fn serve_cluster_status(pool: &Pool, app: &App, request: Request) -> Result<Response, PoolExhausted> {
+/// Serves a cluster status request, and charges the response to `pool` until the client has read it.
+async fn serve_cluster_status(pool: &Pool, handler: impl Future<Output = Response>) -> Result<Response, PoolExhausted> {
     let collecting = pool.try_reserve_capped(STATUS_RESERVATION_BYTES)?;
-    let response = call(app, request).await;
+    let response = handler.await;
     drop(collecting);
     if !response.status().is_success() {
         return Ok(response);
@@ -59,7 +54,7 @@ async fn serve_cluster_status(pool: &Pool, app: &App, request: Request) -> Resul
 }
 
 /// Serves the web console's event stream, which holds a permit from `consoles` for as long as it is open.
-async fn serve_console_events(consoles: &Pool, app: &App, request: Request) -> Response {
+async fn serve_console_events(consoles: &Pool, handler: impl Future<Output = Response>) -> Response {
     let Ok(permit) = consoles.try_reserve(1) else {
         let reason = format!("{} consoles are open on this node", consoles.size());
         return error_response(&Error::new(Cause::Overloaded, reason).into());
@@ -68,10 +63,5 @@ async fn serve_console_events(consoles: &Pool, app: &App, request: Request) -> R
         let _permit = &permit;
         frame
     };
-    call(app, request).await.map(|body| Body::new(body.map_frame(hold_permit)))
-}
-
-async fn call(app: &App, request: Request) -> Response {
-    let Ok(response) = TowerToHyperService::new(app.clone()).call(request).await;
-    response
+    handler.await.map(|body| Body::new(body.map_frame(hold_permit)))
 }

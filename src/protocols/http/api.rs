@@ -2,25 +2,20 @@
 
 use std::time::Duration;
 
-use axum::{
-    Router as App,
-    extract::Request,
-    http::{HeaderMap, Method, StatusCode, Uri, header},
-    middleware::from_extractor_with_state,
-    response::{Redirect, Response},
-};
+use axum_core::{body::Body, extract::Request, response::Response};
+use http::{HeaderMap, Method, StatusCode, Uri, header};
 use matrixkv_base::{probe::probe_each, types::Instant};
 use matrixkv_client::api::{OPENAPI, keyspaces::Keyspaces};
 use matrixkv_node::{
     error::{Cause, Error},
-    gateway::{Gateway, Viewer},
+    gateway::{Admin, Exporter, Gateway, Viewer},
     metrics::MetricsAudience,
     port::{Handler, Port, PortContext},
 };
 
 use super::{
     admission,
-    authorized::{AppState, Authorized, authorize, unauthorized},
+    authorized::{Authorized, authorize, unauthorized},
     batch, consistent_snapshots, console,
     error::ApiError,
     event_source::{self, EventSource},
@@ -28,25 +23,117 @@ use super::{
     request::ignored_params,
     responses::{add_hint, error_response, failure_response, json, json_body, key_read_error, wants_hint},
     restored,
-    routing::{head_as_get, is_served, routes, unknown_path, wrong_method},
+    routing::{Endpoint, dispatch, endpoints, finish_response, head_as_get, is_served, unknown_path, wrong_method},
     scan, settings, timeline, top, txn, upgrade, users, verify, views,
 };
+
+/// How the requests for one path are served.
+enum Route {
+    /// A key route with one method, such as `POST /set`. Its handler is called directly, which saves the allocation of
+    /// an [`Endpoint`]'s future.
+    Key(Method, KeyHandler),
+    /// The path is a prefix that is followed by a key. [`kv::kv`] handles all methods.
+    KeyInPath,
+    /// A path with one endpoint per method. The method is checked first, and the handler's arguments check the role.
+    Plain(&'static [Endpoint<Gateway>]),
+    /// Like `Plain`, but the role is checked before the method, so an unauthorized caller gets 401 or 403, not 405.
+    RoleFirst(&'static [Endpoint<Gateway>]),
+}
+
+/// Identifies the handler of a [`Route::Key`].
+enum KeyHandler {
+    Set,
+    Get,
+    Delete,
+    Txn,
+    Batch,
+}
+
+/// Builds an entry of [`ROUTES`] from a variant of [`Route`], a path, and a list in the form that [`endpoints`] takes.
+macro_rules! route {
+    ($variant:ident $path:literal: $($endpoints:tt)+) => {
+        ($path, Route::$variant(endpoints!("HTTP serves", $path, $($endpoints)+)))
+    };
+}
+
+/// All paths of the API and the web console. The table is searched in order, so the key routes come first.
+static ROUTES: &[(&str, Route)] = &[
+    ("/set", Route::Key(Method::POST, KeyHandler::Set)),
+    ("/get", Route::Key(Method::GET, KeyHandler::Get)),
+    ("/delete", Route::Key(Method::POST, KeyHandler::Delete)),
+    ("/txn", Route::Key(Method::POST, KeyHandler::Txn)),
+    ("/batch", Route::Key(Method::POST, KeyHandler::Batch)),
+    (kv::PATH, Route::KeyInPath),
+    route!(Plain "/scan": GET scan::scan(Authorized, Uri, HeaderMap)),
+    route!(Plain "/cuts": POST consistent_snapshots::create(Authorized),
+        DELETE consistent_snapshots::release(Authorized, Uri)),
+    route!(Plain "/export": GET export::export(Exporter, Uri), POST export::export_from_body(Exporter, Uri, Body)),
+    route!(Plain "/export/metadata": GET export::metadata(Exporter)),
+    route!(Plain "/export/revisions": POST export_changes::revisions(Exporter, Body)),
+    route!(Plain "/export/changes": POST export_changes::changes(Exporter, Body)),
+    route!(Plain "/export/rows": POST export_changes::rows(Exporter, Body)),
+    route!(Plain "/time": GET export::time(Authorized)),
+    route!(Plain "/backups": POST export::backup_command(Exporter, Body)),
+    route!(Plain "/import": POST kv::import(Authorized, Uri, HeaderMap, Body)),
+    route!(Plain "/split": POST operate::split(Admin, Body)),
+    route!(Plain "/presplit": POST ranges::presplit(Admin, Body)),
+    route!(Plain "/merge": POST ranges::merge(Admin, Body)),
+    route!(Plain "/delete-range": POST ranges::delete_range(Authorized, Body)),
+    route!(Plain "/watch": GET ranges::watch(Authorized, Method, Uri, HeaderMap, Body),
+        POST ranges::watch(Authorized, Method, Uri, HeaderMap, Body)),
+    route!(Plain "/explain": GET operate::explain(Viewer, Uri)),
+    route!(Plain "/recovery": GET recovery::preview(Viewer, Uri)),
+    route!(Plain "/restored": GET restored::show(Viewer), POST restored::confirm(Admin, Body)),
+    route!(Plain "/verify": GET verify::progress(Viewer), POST verify::begin(Admin, Body)),
+    route!(Plain "/upgrade": GET upgrade::show(Viewer), POST upgrade::finish(Admin, Body)),
+    route!(Plain "/keyspaces": GET keyspaces(Viewer)),
+    route!(Plain "/top": GET top::show(Admin)),
+    route!(Plain "/timeline": GET timeline::show(Viewer)),
+    route!(Plain "/shards": GET shards(Viewer, Uri)),
+    route!(Plain "/status": GET status(Viewer, Uri)),
+    route!(Plain "/stores": GET stores(Viewer)),
+    route!(Plain "/health": GET monitor::health()),
+    route!(Plain "/ready": GET ready(Authorized, Uri, HeaderMap)),
+    route!(Plain "/metrics": GET metrics_text(Authorized)),
+    route!(Plain "/version": GET version(Authorized)),
+    route!(Plain "/openapi.json": GET openapi()),
+    route!(RoleFirst "/operators": GET operate::operators(Viewer), POST operate::submit_command(Admin, Body)),
+    route!(RoleFirst "/config": GET settings::show(Viewer), POST settings::set(Admin, Body)),
+    route!(RoleFirst "/users": GET users::show(Admin), POST users::change(Admin, Body)),
+    route!(RoleFirst "/prophet": GET prophet(Viewer), POST operate::recover_prophet(Admin, Body)),
+    route!(Plain "/": GET console::redirect_from_root()),
+    route!(Plain "/ui": GET console::add_trailing_slash()),
+    route!(Plain "/ui/": GET console::page(Authorized)),
+    route!(Plain "/ui/app.js": GET console::script()),
+    route!(Plain "/ui/style.css": GET console::style()),
+    route!(Plain "/ui/icon.svg": GET console::icon()),
+    route!(Plain "/ui/events": GET console::events(Viewer)),
+];
+
+fn find_route(path: &str) -> Option<&'static Route> {
+    let entry = ROUTES.iter().find(|(known, route)| match route {
+        Route::KeyInPath => path.len() > known.len() && path.starts_with(*known),
+        _ => path == *known,
+    });
+    entry.map(|(_, route)| route)
+}
+
+/// Returns the method and path of each [`Route::Key`], which name its coverage probe.
+fn key_route_names() -> impl Iterator<Item = String> {
+    ROUTES.iter().filter_map(|(path, route)| match route {
+        Route::Key(method, _) => Some(format!("{method} {path}")),
+        _ => None,
+    })
+}
 
 /// The HTTP API's request handler for one connection.
 struct ApiHandler {
     gateway: Gateway,
-    /// The axum router for all routes other than the key routes, which [`Self::route`] dispatches directly.
-    fallback_router: App,
 }
 
 /// Serves the API until the node stops.
 pub(crate) async fn serve(gateway: Gateway, port: Port, owner: &PortContext) {
-    let fallback_router = build_router(gateway.clone());
-    port.serve_http(owner, |client| ApiHandler {
-        gateway: gateway.for_client(client.address),
-        fallback_router: fallback_router.clone(),
-    })
-    .await;
+    port.serve_http(owner, |client| ApiHandler { gateway: gateway.for_client(client.address) }).await;
 }
 
 /// Health and monitoring paths, which are served even when the port is over its connection limit.
@@ -68,19 +155,18 @@ impl ApiHandler {
         }
     }
 
-    /// Dispatches a request to its handler. Key requests bypass axum's router, because each of its layers allocates and
-    /// copies.
+    /// Dispatches a request to the handler that [`ROUTES`] lists for it.
     async fn route(&self, request: Request) -> Response {
-        let path = request.uri().path();
-        let route = KEY_ROUTES.iter().find(|route| route.path == path);
+        let route = find_route(request.uri().path());
         match route {
-            Some(KeyRoute { method, .. }) if *method != head_as_get(request.method()) => {
+            Some(Route::Key(method, _)) if *method != head_as_get(request.method()) => {
                 return wrong_method(&request, std::slice::from_ref(method));
             }
-            None if path.strip_prefix(kv::PATH).is_none_or(str::is_empty) => {
-                return Box::pin(admission::call_with_limits(&self.gateway, &self.fallback_router, request)).await;
+            Some(Route::Key(..) | Route::KeyInPath) => {}
+            _ => {
+                let call = move |request| self.call_endpoint(route, request);
+                return Box::pin(admission::call_with_limits(&self.gateway, request, call)).await;
             }
-            _ => {}
         }
         if let Some(start) = self.gateway.status.refusing_reads_since() {
             Box::pin(self.wait_until_serving(start + STARTUP_WAIT_MAX)).await;
@@ -90,22 +176,39 @@ impl ApiHandler {
             Ok(gateway) => gateway,
             Err(error) => return unauthorized(&error),
         };
-        let Some(route) = route else { return Box::pin(kv::kv(gateway, head, body)).await };
-        let response = match route.kind {
-            KeyRouteKind::Set => {
+        let Some(Route::Key(method, handler)) = route else { return Box::pin(kv::kv(gateway, head, body)).await };
+        let response = match handler {
+            KeyHandler::Set => {
                 json_keys::set(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
             }
-            KeyRouteKind::Get => json_keys::get(&gateway, &head).await.unwrap_or_else(|error| key_read_error(&error)),
-            KeyRouteKind::Delete => {
+            KeyHandler::Get => json_keys::get(&gateway, &head).await.unwrap_or_else(|error| key_read_error(&error)),
+            KeyHandler::Delete => {
                 json_keys::delete(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
             }
-            KeyRouteKind::Txn => txn::txn(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error)),
-            KeyRouteKind::Batch => {
+            KeyHandler::Txn => txn::txn(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error)),
+            KeyHandler::Batch => {
                 batch::batch(gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
             }
         };
-        probe_each!(is_served(&response), "HTTP serves", route.name(), KEY_ROUTES.iter().map(KeyRoute::name));
+        probe_each!(is_served(&response), "HTTP serves", format!("{method} {}", head.uri.path()), key_route_names());
         response
+    }
+
+    /// Serves a request that is not for a key route. `route` is `None` if the path is unknown.
+    async fn call_endpoint(&self, route: Option<&'static Route>, request: Request) -> Response {
+        let method = request.method().clone();
+        let response = match route {
+            Some(Route::Plain(endpoints)) => dispatch(endpoints, &self.gateway, request).await,
+            Some(Route::RoleFirst(endpoints)) => {
+                let (head, body) = request.into_parts();
+                if let Err(error) = authorize(&head, &self.gateway) {
+                    return finish_response(&method, unauthorized(&error));
+                }
+                dispatch(endpoints, &self.gateway, Request::from_parts(head, body)).await
+            }
+            _ => unknown_path(request.uri()),
+        };
+        finish_response(&method, response)
     }
 }
 
@@ -142,84 +245,8 @@ impl Handler for ApiHandler {
     }
 }
 
-/// A key route with a fixed path, such as `POST /set`. Paths under [`kv::PATH`] are matched separately.
-struct KeyRoute {
-    method: Method,
-    path: &'static str,
-    kind: KeyRouteKind,
-}
-
-/// Identifies the handler of a key route.
-enum KeyRouteKind {
-    Set,
-    Get,
-    Delete,
-    Txn,
-    Batch,
-}
-
-static KEY_ROUTES: [KeyRoute; 5] = [
-    KeyRoute { method: Method::POST, path: "/set", kind: KeyRouteKind::Set },
-    KeyRoute { method: Method::GET, path: "/get", kind: KeyRouteKind::Get },
-    KeyRoute { method: Method::POST, path: "/delete", kind: KeyRouteKind::Delete },
-    KeyRoute { method: Method::POST, path: "/txn", kind: KeyRouteKind::Txn },
-    KeyRoute { method: Method::POST, path: "/batch", kind: KeyRouteKind::Batch },
-];
-
-impl KeyRoute {
-    fn name(&self) -> String {
-        format!("{} {}", self.method, self.path)
-    }
-}
-
-/// Builds the axum router for all routes other than the key routes.
-fn build_router(gateway: Gateway) -> App {
-    let plain = routes! {
-        "HTTP serves", AppState,
-        "/scan": GET scan::scan;
-        "/cuts": POST consistent_snapshots::create, DELETE consistent_snapshots::release;
-        "/export": GET export::export, POST export::export_from_body;
-        "/export/metadata": GET export::metadata;
-        "/export/revisions": POST export_changes::revisions;
-        "/export/changes": POST export_changes::changes;
-        "/export/rows": POST export_changes::rows;
-        "/time": GET export::time;
-        "/backups": POST export::backup_command;
-        "/import": POST kv::import;
-        "/split": POST operate::split;
-        "/presplit": POST ranges::presplit;
-        "/merge": POST ranges::merge;
-        "/delete-range": POST ranges::delete_range;
-        "/watch": GET ranges::watch, POST ranges::watch;
-        "/explain": GET operate::explain;
-        "/recovery": GET recovery::preview;
-        "/restored": GET restored::show, POST restored::confirm;
-        "/verify": GET verify::progress, POST verify::begin;
-        "/upgrade": GET upgrade::show, POST upgrade::finish;
-        "/keyspaces": GET keyspaces;
-        "/top": GET top::show;
-        "/timeline": GET timeline::show;
-        "/shards": GET shards;
-        "/status": GET status;
-        "/stores": GET stores;
-        "/health": GET monitor::health;
-        "/ready": GET ready;
-        "/metrics": GET metrics_text;
-        "/version": GET version;
-        "/openapi.json": GET async || json_body(StatusCode::OK, OPENAPI.into());
-        "/": GET async || Redirect::temporary("/ui/");
-    };
-    let with_commands = routes! {
-        "HTTP serves", AppState,
-        "/operators": GET operate::operators, POST operate::submit_command;
-        "/config": GET settings::show, POST settings::set;
-        "/users": GET users::show, POST users::change;
-        "/prophet": GET prophet, POST operate::recover_prophet;
-    };
-    // These paths check the caller's role before the method, so an unauthorized caller gets 401 or 403 instead of 405.
-    let state = AppState(gateway);
-    let with_commands = with_commands.route_layer(from_extractor_with_state::<Authorized, _>(state.clone()));
-    plain.merge(with_commands).merge(console::routes()).fallback(unknown_path).with_state(state)
+async fn openapi() -> Response {
+    json_body(StatusCode::OK, OPENAPI.into())
 }
 
 async fn shards(gateway: Viewer, uri: Uri) -> Response {

@@ -1,17 +1,14 @@
 //! Authenticates the sender of an HTTP request, and checks that it has the role that the route requires.
 
-use axum::{
-    extract::FromRequestParts,
-    http::{HeaderMap, Method, StatusCode, header, request::Parts},
-    response::{IntoResponse, Response},
-};
+use axum_core::response::{IntoResponse, Response};
+use http::{HeaderMap, Method, StatusCode, header, request::Parts};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv_base::types::Role;
 use matrixkv_client::{KEY_PATH, api::export::ETCD_ROWS_HEADER};
 use matrixkv_node::{
     access::{Caller, Token},
     error::Error,
-    gateway::{Admin, Exporter, Gateway, Viewer},
+    gateway::Gateway,
 };
 
 use super::{
@@ -20,49 +17,8 @@ use super::{
     responses::error_response,
 };
 
-/// The axum router's shared state: a gateway that is not yet bound to any client or user.
-#[derive(Clone)]
-pub(super) struct AppState(pub Gateway);
-
-/// An axum extractor that authorizes the request and yields a gateway acting as its sender. Handlers have no other way
-/// to get a gateway, so they cannot forget the check.
+/// A handler's argument that holds a gateway acting as the request's sender, once [`authorize`] has accepted it.
 pub(super) struct Authorized(pub Gateway);
-
-impl FromRequestParts<AppState> for Authorized {
-    type Rejection = Response;
-
-    async fn from_request_parts(request: &mut Parts, state: &AppState) -> Result<Self, Response> {
-        let gateway = request.extensions.get().unwrap_or(&state.0);
-        authorize(request, gateway).map(Authorized).map_err(|error| unauthorized(&error))
-    }
-}
-
-impl FromRequestParts<AppState> for Viewer {
-    type Rejection = Response;
-
-    async fn from_request_parts(request: &mut Parts, state: &AppState) -> Result<Self, Response> {
-        let Authorized(gateway) = Authorized::from_request_parts(request, state).await?;
-        Viewer::new(gateway).map_err(|failure| unauthorized(&failure.into()))
-    }
-}
-
-impl FromRequestParts<AppState> for Exporter {
-    type Rejection = Response;
-
-    async fn from_request_parts(request: &mut Parts, state: &AppState) -> Result<Self, Response> {
-        let Authorized(gateway) = Authorized::from_request_parts(request, state).await?;
-        Exporter::new(gateway).map_err(|failure| unauthorized(&failure.into()))
-    }
-}
-
-impl FromRequestParts<AppState> for Admin {
-    type Rejection = Response;
-
-    async fn from_request_parts(request: &mut Parts, state: &AppState) -> Result<Self, Response> {
-        let Authorized(gateway) = Authorized::from_request_parts(request, state).await?;
-        Admin::new(gateway).map_err(|failure| unauthorized(&failure.into()))
-    }
-}
 
 /// Returns a gateway that acts as the sender of `request`. Fails if the sender lacks the required role, or if the
 /// request has a header that its route cannot honour.

@@ -12,11 +12,8 @@
 
 use std::{convert::Infallible, io::Write as _, pin::pin};
 
-use axum::{
-    body::Body,
-    http::{HeaderName, StatusCode, header, request::Parts},
-    response::{IntoResponse, Response},
-};
+use axum_core::{body::Body, response::{IntoResponse, Response}};
+use http::{HeaderName, StatusCode, header, request::Parts};
 use bytes::Bytes;
 use futures_util::{
     FutureExt, StreamExt,

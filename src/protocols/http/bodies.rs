@@ -2,11 +2,10 @@
 
 use std::ops::Deref;
 
-use axum::{
-    body::{Body, Bytes, HttpBody},
-    http::StatusCode,
-    response::Response,
-};
+use axum_core::{body::Body, response::Response};
+use bytes::Bytes;
+use hyper::body::Body as _;
+use http::StatusCode;
 use http_body_util::BodyExt;
 use matrixkv_env::within;
 use matrixkv_node::{

@@ -1,10 +1,8 @@
 //! `/cuts`: creates and releases consistent snapshots of all shards, so that all pages of a scan or export show the
 //! same point in time.
 
-use axum::{
-    http::{StatusCode, Uri},
-    response::Response,
-};
+use axum_core::response::Response;
+use http::{StatusCode, Uri};
 use matrixkv_base::{log, wire::ConsistentSnapshotId};
 use matrixkv_client::api::{Outcome, keys::Cut};
 

@@ -3,12 +3,8 @@
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
-use axum::{
-    Router as App,
-    body::Body,
-    http::{HeaderName, header},
-    response::{IntoResponse, Redirect, Response},
-};
+use axum_core::{body::Body, response::{IntoResponse, Response}};
+use http::{StatusCode, header};
 use futures_util::{
     StreamExt,
     future::{OptionFuture, join, join5},
@@ -25,8 +21,8 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    authorized::{AppState, Authorized},
-    event_source, operate, routing,
+    authorized::Authorized,
+    event_source, operate,
     samples::SamplesEvent,
     timeline, top, views,
 };
@@ -61,27 +57,37 @@ const SCRIPT: &str = concat!(
     include_str!("ui/app.js")
 );
 
-/// Returns the routes of the web console.
-pub(super) fn routes() -> App<AppState> {
-    routing::routes! {
-        "HTTP serves", AppState,
-        "/ui": GET async || Redirect::permanent("/ui/");
-        "/ui/": GET page;
-        "/ui/app.js": GET async || (headers("text/javascript; charset=utf-8"), SCRIPT);
-        "/ui/style.css": GET async || (headers("text/css; charset=utf-8"), include_str!("ui/style.css"));
-        "/ui/icon.svg": GET async || (headers("image/svg+xml"), include_str!("ui/icon.svg"));
-        "/ui/events": GET events;
-    }
+/// Handles `GET /`. The redirect is temporary, so that browsers do not cache it.
+pub(super) async fn redirect_from_root() -> Response {
+    (StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, "/ui/")]).into_response()
+}
+
+/// Handles `GET /ui`.
+pub(super) async fn add_trailing_slash() -> Response {
+    (StatusCode::PERMANENT_REDIRECT, [(header::LOCATION, "/ui/")]).into_response()
 }
 
 /// Serves the console's HTML. The page requires authorization so that the browser prompts for a token here, and then
 /// sends it with the page's other requests.
-async fn page(_: Authorized) -> Response {
-    (headers("text/html; charset=utf-8"), include_str!("ui/index.html")).into_response()
+pub(super) async fn page(_: Authorized) -> Response {
+    static_file("text/html; charset=utf-8", include_str!("ui/index.html"))
 }
 
-fn headers(kind: &'static str) -> [(HeaderName, &'static str); 2] {
-    [(header::CONTENT_TYPE, kind), (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY)]
+pub(super) async fn script() -> Response {
+    static_file("text/javascript; charset=utf-8", SCRIPT)
+}
+
+pub(super) async fn style() -> Response {
+    static_file("text/css; charset=utf-8", include_str!("ui/style.css"))
+}
+
+pub(super) async fn icon() -> Response {
+    static_file("image/svg+xml", include_str!("ui/icon.svg"))
+}
+
+fn static_file(media_type: &'static str, content: &'static str) -> Response {
+    let headers = [(header::CONTENT_TYPE, media_type), (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY)];
+    (headers, content).into_response()
 }
 
 /// The hash of the last server-sent event of each name, used to skip events that have not changed.
@@ -91,7 +97,7 @@ type SentEventHashes = BTreeMap<&'static str, u64>;
 ///
 /// The streams are separate because polling an unhealthy cluster takes seconds. The counts arrive every second or two
 /// regardless, which also shows the page that this node has not hung.
-async fn events(gateway: Viewer) -> Response {
+pub(super) async fn events(gateway: Viewer) -> Response {
     let state = stream::unfold((gateway.clone(), SentEventHashes::new()), async |(gateway, mut sent)| {
         wait_for_next_poll(&gateway, sent.is_empty()).await?;
         Some((cluster_state_events(&gateway, &mut sent).await, (gateway, sent)))

@@ -3,12 +3,9 @@
 //! A browser's `EventSource` reconnects when a stream ends or breaks, but gives up permanently if the status is not 200
 //! OK. A transient error is therefore sent to it as a 200 stream that ends immediately.
 
-use axum::{
-    body::to_bytes,
-    extract::Request,
-    http::{HeaderName, HeaderValue, Method, StatusCode, header},
-    response::{IntoResponse, Response},
-};
+use axum_core::{extract::Request, response::{IntoResponse, Response}};
+use http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use http_body_util::{BodyExt, Collected, Limited};
 use matrixkv_client::api::{
     Outcome,
     watch::{Code, Event},
@@ -59,7 +56,8 @@ impl EventSource {
         if !transient.contains(&status) {
             return response;
         }
-        let body = to_bytes(response.into_body(), ERROR_BODY_BYTES_MAX).await.unwrap_or_default();
+        let body = Limited::new(response.into_body(), ERROR_BODY_BYTES_MAX).collect().await;
+        let body = body.map(Collected::to_bytes).unwrap_or_default();
         let error = serde_json::from_slice(&body).map_or_else(|_| status.to_string(), |Outcome { error }| error);
         self.error_stream(error)
     }

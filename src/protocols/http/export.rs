@@ -2,11 +2,8 @@
 
 use std::time::Duration;
 
-use axum::{
-    body::Body,
-    http::{StatusCode, Uri},
-    response::Response,
-};
+use axum_core::{body::Body, response::Response};
+use http::{StatusCode, Uri};
 use bytes::Bytes;
 use matrixkv_base::{
     types::{ClusterVersion, Incarnation, StoreId, User},

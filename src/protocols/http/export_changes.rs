@@ -1,7 +1,8 @@
 //! The routes through which a continuous backup reads the changes between two consistent snapshots. Keys are sent in
 //! request bodies, because they may be too long for a URL. All these routes include the rows of the etcd layer.
 
-use axum::{body::Body, http::StatusCode, response::Response};
+use axum_core::{body::Body, response::Response};
+use http::StatusCode;
 use bytes::Bytes;
 use matrixkv_base::types::KeyRange;
 use matrixkv_client::{

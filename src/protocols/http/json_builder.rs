@@ -10,14 +10,11 @@ use std::{
     task::{Context, Poll},
 };
 
-use axum::{
-    body::{Body, HttpBody},
-    http::StatusCode,
-    response::Response,
-};
+use axum_core::{body::Body, response::Response};
+use http::StatusCode;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use hyper::body::{Frame, SizeHint};
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use matrixkv_base::threshold::{Threshold, threshold};
 use matrixkv_client::row_format;
 use matrixkv_node::{

@@ -1,10 +1,7 @@
 //! The routes `/set`, `/get` and `/delete`, which carry keys and values as JSON strings.
 
-use axum::{
-    body::Body,
-    http::{header, request::Parts},
-    response::Response,
-};
+use axum_core::{body::Body, response::Response};
+use http::{header, request::Parts};
 use bytes::Bytes;
 use matrixkv_base::{
     config::Limits,

@@ -1,11 +1,9 @@
 //! The route `/kv/KEY`, for binary keys and values. It supports TTLs and conditional requests, with a value's version
 //! as its `ETag`.
 
-use axum::{
-    body::{Body, HttpBody},
-    http::{HeaderMap, Method, StatusCode, Uri, header, request::Parts},
-    response::{IntoResponse, Response},
-};
+use axum_core::{body::Body, response::{IntoResponse, Response}};
+use hyper::body::Body as _;
+use http::{HeaderMap, Method, StatusCode, Uri, header, request::Parts};
 use bytes::Bytes;
 use matrixkv_base::{
     probe::probe_each,

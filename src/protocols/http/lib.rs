@@ -10,9 +10,9 @@
 //! port -> api -> authorized -> kv -> write -> Gateway -> responses
 //! ```
 //!
-//! 1. **Route.** The node's port parses the request and calls `ApiHandler::handle`. `ApiHandler::route` dispatches key
-//!    requests itself, to save allocations. All other paths, such as `/scan` and `/status`, go through the limits in
-//!    `admission` to an axum router.
+//! 1. **Route.** The node's port parses the request and calls `ApiHandler::handle`, which looks up the path in the
+//!    table `api::ROUTES`. Key requests go straight to their handlers. All other paths, such as `/scan` and `/status`,
+//!    first pass the limits in `admission`.
 //! 2. **Authorize.** `authorized::authorize` finds the user of the request's token, and checks the role that the path
 //!    requires. It rejects headers that the route cannot honour, such as `Content-Range`. The result is a `Gateway`,
 //!    the node's interface for client requests, that acts as this user.

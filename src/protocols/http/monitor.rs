@@ -1,19 +1,19 @@
 //! The monitoring port (`monitor.addr`), which serves health, readiness and metrics without requiring a certificate or
 //! token. The client API has the same routes, and adds the details that may reveal a key or a user name.
 
-use axum::{
-    Router as App,
-    extract::State,
-    http::{StatusCode, Uri, header},
-    response::{IntoResponse, Response},
-};
+use std::{future::pending, sync::Arc};
+
+use axum_core::{body::Body, extract::Request, response::{IntoResponse, Response}};
+use http::{StatusCode, Uri, header, request::Parts};
+use futures_util::future::BoxFuture;
 use matrixkv_client::api::status::Alive;
-use matrixkv_node::{gateway::Gateway, metrics::MetricsAudience};
+use matrixkv_node::{error::Error, gateway::Gateway, metrics::MetricsAudience, port::DynHandler};
 
 use super::{
+    error::ApiError,
     parse,
     responses::{error_response, json},
-    routing::{routes, unknown_path},
+    routing::{Argument, Endpoint, dispatch, endpoints, finish_response, unknown_path},
     views,
 };
 
@@ -21,26 +21,56 @@ use super::{
 /// reason is free text, and may reveal a key or a user name.
 const REDACTED_REASON: &str = "the reason is at /ready of the node's HTTP address";
 
-/// Returns the router of the monitoring port.
-pub(crate) fn monitor(gateway: Gateway) -> App {
-    let app = routes! {
-        "the port for monitoring serves", Gateway,
-        "/health": GET health;
-        "/ready": GET ready;
-        "/metrics": GET metrics;
-    };
-    app.fallback(unknown_path).with_state(gateway)
+/// The paths of the monitoring port, with their methods and handlers.
+static ROUTES: &[(&str, &[Endpoint<MonitorHandler>])] = &[
+    ("/health", endpoints!("the port for monitoring serves", "/health", GET health())),
+    ("/ready", endpoints!("the port for monitoring serves", "/ready", GET ready(Gateway, Uri))),
+    ("/metrics", endpoints!("the port for monitoring serves", "/metrics", GET metrics(Gateway))),
+];
+
+/// The request handler of the monitoring port.
+pub(crate) struct MonitorHandler(pub Gateway);
+
+impl DynHandler for MonitorHandler {
+    fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
+        Box::pin(async move {
+            let method = request.method().clone();
+            let path = request.uri().path();
+            let endpoints = ROUTES.iter().find(|(known, _)| *known == path).map(|(_, endpoints)| *endpoints);
+            let response = match endpoints {
+                Some(endpoints) => dispatch(endpoints, &*self, request).await,
+                None => unknown_path(request.uri()),
+            };
+            finish_response(&method, response)
+        })
+    }
+
+    /// All routes are cheap, so they are served even beyond the port's connection limits.
+    fn refuse_unless_probe(&self, _: &Request, _: Error) -> Option<Response> {
+        None
+    }
+
+    fn close_requested(&self) -> BoxFuture<'_, ()> {
+        Box::pin(pending())
+    }
+}
+
+/// Only on the monitoring port can a handler take a gateway without authorization.
+impl Argument<MonitorHandler> for Gateway {
+    fn extract(_: &Parts, _: &mut Body, handler: &MonitorHandler) -> Result<Self, ApiError> {
+        Ok(handler.0.clone())
+    }
 }
 
 pub(super) async fn health() -> Response {
     json(StatusCode::OK, &Alive { status: "ok", error: "" })
 }
 
-async fn ready(State(gateway): State<Gateway>, uri: Uri) -> Response {
+async fn ready(gateway: Gateway, uri: Uri) -> Response {
     readiness(&gateway, &uri, MetricsAudience::Anyone).await
 }
 
-async fn metrics(State(gateway): State<Gateway>) -> Response {
+async fn metrics(gateway: Gateway) -> Response {
     metrics_text(&gateway, MetricsAudience::Anyone)
 }
 

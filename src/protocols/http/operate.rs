@@ -1,10 +1,7 @@
 //! Admin routes for splitting shards, for listing and starting operators, and for recovering Prophet.
 
-use axum::{
-    body::Body,
-    http::{StatusCode, Uri},
-    response::Response,
-};
+use axum_core::{body::Body, response::Response};
+use http::{StatusCode, Uri};
 use matrixkv_base::{
     probe::probe_each,
     types::{ReplicaId, ShardId, StoreId},

@@ -10,7 +10,7 @@ use matrixkv_node::{
     port::{Port, PortContext, PortType},
 };
 
-use crate::{api, monitor::monitor};
+use crate::{api, monitor::MonitorHandler};
 
 /// The HTTP API for clients and administrators, with the web console.
 pub struct HttpApi;
@@ -56,7 +56,7 @@ impl Service for MonitoringService {
     fn serve(self: Arc<Self>, port: Option<Port>, context: PortContext) -> Task {
         Box::pin(async move {
             if let Some(port) = port {
-                port.serve_routes(&context, Arc::new(monitor(self.0.clone()))).await;
+                port.serve_routes(&context, Arc::new(MonitorHandler(self.0.clone()))).await;
             }
         })
     }

@@ -1,11 +1,7 @@
 //! Routes that work on key ranges and shard boundaries: `/watch`, `/delete-range`, `/merge` and `/presplit`.
 
-use axum::{
-    Extension,
-    body::Body,
-    http::{HeaderMap, Method, StatusCode, Uri, header},
-    response::{IntoResponse, Response},
-};
+use axum_core::{body::Body, response::{IntoResponse, Response}};
+use http::{HeaderMap, Method, StatusCode, Uri, header};
 use matrixkv_client::api::{Outcome, watch::Watch};
 use matrixkv_node::{
     gateway::{Admin, Gateway},
@@ -41,8 +37,11 @@ pub(super) async fn watch(
         let _in_flight = gateway.admit("watch").map_err(|full| ApiError::for_key("", full))?;
         let token_format = if method == Method::POST { TokenFormat::Full } else { TokenFormat::Bounded };
         let watcher = gateway.watch(start, token_format).await?;
-        let events = (method != Method::HEAD).then(|| Extension(stream::events(gateway.env.clone(), watcher)));
-        Ok::<_, ApiError>((event_source::HEADERS, [(header::CONNECTION, "close")], events, ()).into_response())
+        let mut response = (event_source::HEADERS, [(header::CONNECTION, "close")], ()).into_response();
+        if method != Method::HEAD {
+            response.extensions_mut().insert(stream::events(gateway.env.clone(), watcher));
+        }
+        Ok::<_, ApiError>(response)
     };
     response.await.unwrap_or_else(|error| error_response(&error))
 }

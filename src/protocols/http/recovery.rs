@@ -1,10 +1,8 @@
 //! `GET /recovery?lost=NAME&lost=NAME`: a dry run that shows what would happen to each shard if the listed stores were
 //! declared permanently lost.
 
-use axum::{
-    http::{StatusCode, Uri},
-    response::Response,
-};
+use axum_core::response::Response;
+use http::{StatusCode, Uri};
 use matrixkv_base::{types::KeyRange, wire::StoreInfo};
 use matrixkv_client::{
     api::{

@@ -1,10 +1,7 @@
 //! Builders for JSON responses: results of key requests, and errors.
 
-use axum::{
-    body::Body,
-    http::{HeaderMap, StatusCode, header},
-    response::{IntoResponse, Response},
-};
+use axum_core::{body::Body, response::{IntoResponse, Response}};
+use http::{HeaderMap, StatusCode, header};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv_client::{
     api::{

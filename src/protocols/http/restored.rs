@@ -1,7 +1,8 @@
 //! `/restored`: shows this node's state in a restore from volume snapshots. Also lets an administrator continue a
 //! waiting restore without missing stores, or despite data loss.
 
-use axum::{body::Body, http::StatusCode, response::Response};
+use axum_core::{body::Body, response::Response};
+use http::StatusCode;
 use matrixkv_base::wire::{RestoreLoss, StoreInfo, StoreState};
 use matrixkv_client::api::{
     cluster::Range,

@@ -1,18 +1,19 @@
-//! Builds axum routers from route tables, and rejects requests with an unknown path or an unsupported method.
+//! Calls the handlers of a route table, and rejects requests with an unknown path or an unsupported method.
 
-use std::sync::Arc;
+use std::{future::ready, mem};
 
-use axum::{
-    Router,
-    body::HttpBody,
-    extract::{Request, State},
-    http::{HeaderValue, Method, StatusCode, Uri, header},
+use axum_core::{
+    body::Body,
+    extract::Request,
     response::{IntoResponse, Response},
-    routing::any,
 };
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header, request::Parts};
+use hyper::body::Body as _;
+use matrixkv_node::gateway::{Admin, Exporter, Gateway, Viewer};
 
 use super::{
+    authorized::{Authorized, authorize, unauthorized},
     error::ApiError,
     request::{conditions::Conditions, head::is_read},
     responses::error_response,
@@ -25,53 +26,113 @@ const PATHS_WITH_PARAMETERS: [&str; 8] =
 /// Maximum length of a placeholder body such as `{}` or `null`, which is treated as no body.
 const EMPTY_BODY_BYTES_MAX: u64 = 4;
 
-/// Builds a router with the state type `$state` from a table of paths, methods and handlers. Each route also declares a
-/// coverage probe for the simulator, whose name starts with `$title`. GET handlers serve HEAD too, and axum drops the
-/// body.
-macro_rules! routes {
-    ($title:literal, $state:ty, $($path:literal: $($method:ident $handler:expr),+;)+) => {{
-        use axum::{handler::Handler, http::Method};
-        use $crate::routing::{Endpoint, is_served, router};
-        router::<$state>(&[$(($path, &[$(Endpoint {
-            method: Method::$method,
-            handler: |request, state| Box::pin(Handler::call($handler, request, state)),
+/// Builds the [`Endpoint`]s of a path from a list such as `GET show(Viewer), POST change(Admin, Body)`. Each entry has a
+/// method, an async handler, and the types of the handler's [`Argument`]s. It also declares a coverage probe for the
+/// simulator, whose name starts with `$title`. GET handlers serve HEAD too.
+macro_rules! endpoints {
+    ($title:literal, $path:literal, $($method:ident $($handler:ident)::+ ($($argument:ty),*)),+) => {
+        &[$($crate::routing::Endpoint {
+            method: http::Method::$method,
+            start: |_head, _body, _state| {
+                Ok($crate::routing::boxed($($handler)::+(
+                    $(<$argument as $crate::routing::Argument<_>>::extract(_head, _body, _state)?),*
+                )))
+            },
             probe: |response| {
+                use $crate::routing::is_served;
                 matrixkv_base::probe::probe!(Protocols, is_served(response), concat!($title, " ", stringify!($method), " ", $path))
             },
-        }),+])),+])
-    }};
+        }),+]
+    };
 }
-pub(super) use routes;
+pub(super) use endpoints;
 
-/// The handler for one method of a path. The handler's type is erased, because axum would otherwise monomorphize its
-/// layers once per handler.
-#[derive(Clone)]
+/// The handler for one method of a path, on a port whose state has the type `S`.
 pub(super) struct Endpoint<S> {
     pub method: Method,
-    pub handler: fn(Request, S) -> BoxFuture<'static, Response>,
+    /// Extracts the handler's arguments and calls it. Fails if the request is not authorized.
+    pub start: fn(&Parts, &mut Body, &S) -> Result<ResponseFuture, ApiError>,
     /// Fires the route's coverage probe if the response shows that the request was served.
     pub probe: fn(&Response),
 }
 
-/// Builds a router from paths and their endpoints. Use it through the [`routes`] macro.
-#[allow(clippy::disallowed_methods, reason = "these routes are declared as probes")]
-pub(super) fn router<S: Clone + Send + Sync + 'static>(paths: &[(&str, &[Endpoint<S>])]) -> Router<S> {
-    let mut router = Router::new();
-    for &(path, endpoints) in paths {
-        let endpoints = Arc::from(endpoints);
-        router = router.route(path, any(move |State(state), request| dispatch(endpoints, state, request)));
-    }
-    router
+/// A running handler, with its type erased.
+pub(super) type ResponseFuture = BoxFuture<'static, Response>;
+
+pub(super) fn boxed(response: impl Future<Output: IntoResponse> + Send + 'static) -> ResponseFuture {
+    Box::pin(response.map(IntoResponse::into_response))
 }
 
-async fn dispatch<S>(endpoints: Arc<[Endpoint<S>]>, state: S, request: Request) -> Response {
+/// A value that a handler can take as an argument, on a port whose state has the type `S`.
+///
+/// The state of the API's port is the connection's [`Gateway`]. Every argument that contains it is built by
+/// [`authorize`], so a handler cannot forget that check.
+pub(super) trait Argument<S>: Sized {
+    /// Builds the value from a request and the port's state.
+    fn extract(head: &Parts, body: &mut Body, state: &S) -> Result<Self, ApiError>;
+}
+
+/// Implements [`Argument`] for parts of a request, which are available on every port.
+macro_rules! request_arguments {
+    ($($kind:ty: |$head:pat_param, $body:pat_param| $value:expr;)+) => {
+        $(impl<S> Argument<S> for $kind {
+            fn extract($head: &Parts, $body: &mut Body, _: &S) -> Result<Self, ApiError> {
+                Ok($value)
+            }
+        })+
+    };
+}
+
+request_arguments! {
+    Method: |head, _| head.method.clone();
+    Uri: |head, _| head.uri.clone();
+    HeaderMap: |head, _| head.headers.clone();
+    Body: |_, body| mem::take(body);
+}
+
+impl Argument<Gateway> for Authorized {
+    fn extract(head: &Parts, _: &mut Body, gateway: &Gateway) -> Result<Self, ApiError> {
+        authorize(head, gateway).map(Authorized)
+    }
+}
+
+/// Implements [`Argument`] for gateways whose constructor also checks the caller's permissions.
+macro_rules! privileged_arguments {
+    ($($kind:ident),+) => {
+        $(impl Argument<Gateway> for $kind {
+            fn extract(head: &Parts, _: &mut Body, gateway: &Gateway) -> Result<Self, ApiError> {
+                Ok($kind::new(authorize(head, gateway)?)?)
+            }
+        })+
+    };
+}
+
+privileged_arguments!(Viewer, Exporter, Admin);
+
+/// Calls the endpoint for the request's method, or responds with 405 if there is none.
+pub(super) async fn dispatch<S>(endpoints: &[Endpoint<S>], state: &S, request: Request) -> Response {
     let method = head_as_get(request.method());
     let Some(endpoint) = endpoints.iter().find(|endpoint| endpoint.method == method) else {
         let methods: Vec<_> = endpoints.iter().map(|endpoint| endpoint.method.clone()).collect();
         return wrong_method(&request, &methods);
     };
-    let response = call(request, |request| (endpoint.handler)(request, state)).await;
+    let start = |request: Request| {
+        let (head, mut body) = request.into_parts();
+        (endpoint.start)(&head, &mut body, state).unwrap_or_else(|error| boxed(ready(unauthorized(&error))))
+    };
+    let response = call(request, start).await;
     (endpoint.probe)(&response);
+    response
+}
+
+/// Adds `Content-Length` to a response whose length is known, and then drops the body if the request's method is HEAD.
+pub(super) fn finish_response(method: &Method, mut response: Response) -> Response {
+    if let Some(bytes) = response.body().size_hint().exact() {
+        response.headers_mut().entry(header::CONTENT_LENGTH).or_insert(bytes.into());
+    }
+    if method == Method::HEAD {
+        *response.body_mut() = Body::empty();
+    }
     response
 }
 
@@ -82,7 +143,7 @@ pub(super) fn head_as_get(method: &Method) -> Method {
 
 /// Calls a route's handler. For `GET` and `HEAD`, also evaluates conditional headers, and rejects or warns about an
 /// unexpected body or query, since the handlers ignore these. No route that is served this way has an `ETag`.
-async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOnce(Request) -> F) -> Response {
+async fn call(request: Request, handler: impl FnOnce(Request) -> ResponseFuture) -> Response {
     if !is_read(request.method()) {
         return handler(request).await;
     }
@@ -133,6 +194,6 @@ pub(super) fn join_methods(methods: &[Method], separator: &str) -> String {
     methods.iter().map(Method::as_str).collect::<Vec<_>>().join(separator)
 }
 
-pub(super) async fn unknown_path(uri: Uri) -> Response {
+pub(super) fn unknown_path(uri: &Uri) -> Response {
     error_response(&ApiError::new(StatusCode::NOT_FOUND, "", format!("there is no path {}", uri.path())))
 }

@@ -1,9 +1,7 @@
 //! `GET /scan`: returns a page of rows or keys, in ascending or descending order, or counts the keys in a range.
 
-use axum::{
-    http::{HeaderMap, StatusCode, Uri},
-    response::Response,
-};
+use axum_core::response::Response;
+use http::{HeaderMap, StatusCode, Uri};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use matrixkv_base::{

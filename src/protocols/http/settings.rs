@@ -1,6 +1,7 @@
 //! `/config`: reads and changes the cluster-wide settings, which Prophet's raft group stores.
 
-use axum::{body::Body, http::StatusCode, response::Response};
+use axum_core::{body::Body, response::Response};
+use http::StatusCode;
 use matrixkv_base::{
     config::{Config, SettingInfo},
     probe::probe_each,

@@ -1,6 +1,7 @@
 //! `GET /timeline`: the recent events of all nodes.
 
-use axum::{http::StatusCode, response::Response};
+use axum_core::response::Response;
+use http::StatusCode;
 use matrixkv_base::{types::Role, wire::EventKind};
 use matrixkv_client::api::timeline::{Timeline, TimelineEvent};
 use matrixkv_node::{gateway::Viewer, metrics::telemetry::NodeEvent};

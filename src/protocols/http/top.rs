@@ -2,7 +2,8 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use axum::{http::StatusCode, response::Response};
+use axum_core::response::Response;
+use http::StatusCode;
 use bytes::Bytes;
 use matrixkv_base::{
     text::printable,

@@ -1,6 +1,7 @@
 //! `POST /txn`: runs a transaction, whose keys may be in any shards.
 
-use axum::{body::Body, http::request::Parts, response::Response};
+use axum_core::{body::Body, response::Response};
+use http::request::Parts;
 use matrixkv_base::wire::{Edit, Found, Program, ProgramResult, Step, StepResult, WriteId};
 use matrixkv_node::{budget::PoolExhausted, error::Error, gateway::Gateway};
 use smallvec::SmallVec;

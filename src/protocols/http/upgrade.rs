@@ -1,7 +1,8 @@
 //! `GET /upgrade` shows the versions of all nodes. `POST /upgrade` finalizes a rolling upgrade that `hold-upgrade` has
 //! kept reversible.
 
-use axum::{body::Body, http::StatusCode, response::Response};
+use axum_core::{body::Body, response::Response};
+use http::StatusCode;
 use matrixkv_base::wire::{StoreInfo, StoreState};
 use matrixkv_client::api::upgrade::{Upgrade, UpgradeCommand, UpgradedNode};
 use matrixkv_node::{

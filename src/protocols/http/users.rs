@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use axum::{body::Body, http::StatusCode, response::Response};
+use axum_core::{body::Body, response::Response};
+use http::StatusCode;
 use matrixkv_base::{
     config::parse_user_duration,
     probe::probe_each,

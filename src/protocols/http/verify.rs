@@ -1,6 +1,7 @@
 //! `POST /verify` makes all stores scrub their data for corruption, and `GET /verify` shows their progress.
 
-use axum::{body::Body, http::StatusCode, response::Response};
+use axum_core::{body::Body, response::Response};
+use http::StatusCode;
 use matrixkv_base::{
     types::ShardId,
     wire::{DiskReport, RepairState, StoreInfo},

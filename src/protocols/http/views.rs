@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use axum::http::StatusCode;
+use http::StatusCode;
 use matrixkv_base::{
     types::{Peer, PeerRole, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{self, MemberInfo, StoreInfo},

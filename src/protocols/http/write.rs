@@ -1,10 +1,8 @@
 //! Executes a single-key write with its conditions, TTL, and idempotency key or client session. Shared by `/kv/KEY`,
 //! `/set`, `/delete` and `/import`.
 
-use axum::{
-    http::{HeaderMap, HeaderValue, StatusCode, header},
-    response::{IntoResponse, Response},
-};
+use axum_core::response::{IntoResponse, Response};
+use http::{HeaderMap, HeaderValue, StatusCode, header};
 use bytes::Bytes;
 use matrixkv_base::{
     planted,

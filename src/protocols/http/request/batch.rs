@@ -3,7 +3,7 @@
 
 use std::{borrow::Cow, time::Duration};
 
-use axum::http::StatusCode;
+use http::StatusCode;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use matrixkv_base::{

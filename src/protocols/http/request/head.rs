@@ -1,6 +1,6 @@
 //! Rejects requests with headers or parameters that their route cannot honour, before the body is read.
 
-use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header, request::Parts};
+use http::{HeaderMap, HeaderName, Method, StatusCode, header, request::Parts};
 use matrixkv_base::config::Limits;
 use matrixkv_client::{KEY_PATH, api::batch};
 

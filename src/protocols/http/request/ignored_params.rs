@@ -5,7 +5,8 @@
 //! others are kept, so that a write handler rejects them: they may be conditions meant for another database, as in
 //! `/set?cas=0`.
 
-use axum::{extract::Request, http::HeaderValue};
+use axum_core::extract::Request;
+use http::HeaderValue;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 /// Maximum number of parameter names in a warning. nginx returns 502 if the response headers exceed 4 KB.

@@ -1,6 +1,6 @@
 //! Parses the keys that a request selects: a single key, a prefix or a range, each given as text or base64.
 
-use axum::http::{HeaderMap, Uri};
+use http::{HeaderMap, Uri};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv_base::{config::Limits, types::KeyRange};
 use matrixkv_client::api::{

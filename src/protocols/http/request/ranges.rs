@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use axum::http::{HeaderMap, header};
+use http::{HeaderMap, header};
 
 /// Returns the byte range that a request selects from a value with the given ETag and length. The range is empty if it
 /// lies outside the value. `None` means the whole value, which RFC 9110 allows as the response to multiple ranges or a

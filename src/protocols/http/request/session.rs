@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use axum::http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName};
 use matrixkv_base::wire::Sequence;
 use matrixkv_node::access::Caller;
 
