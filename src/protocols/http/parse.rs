@@ -10,7 +10,7 @@ use matrixkv_base::{
 };
 use serde_json::{Map, Value};
 
-use super::{error::ApiError, request::json};
+use super::{error::ApiError, request::json::fields};
 
 /// The response header that reports a key's remaining TTL.
 pub(super) const TTL: HeaderName = HeaderName::from_static("ttl");
@@ -221,10 +221,6 @@ fn decode(text: &str) -> Result<String, ApiError> {
     }
     String::from_utf8(bytes)
         .map_err(|_| ApiError::bad_request("", "a parameter is not UTF-8 once it is percent-decoded"))
-}
-
-fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, ApiError> {
-    json::fields(body, known).map_err(|reason| ApiError::bad_request("", reason))
 }
 
 fn take_string_field(fields: &mut Map<String, Value>, name: &str, key: &str) -> Result<String, ApiError> {

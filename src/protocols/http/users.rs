@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use axum_core::{body::Body, response::Response};
+use hex::FromHex;
 use http::StatusCode;
 use matrixkv_base::{
     config::parse_user_duration,
@@ -48,7 +49,7 @@ pub(super) async fn show(gateway: Admin) -> Result<Response, ApiError> {
 pub(super) async fn change(gateway: Admin, body: Body) -> Result<Response, ApiError> {
     let change: Change = read_json(&gateway, body, "the body is not a command").await?;
     let command = <&str>::from(&change);
-    let nodes = match parse_change(change, gateway.env.unix_time()).map_err(|reason| ApiError::bad_request("", reason))? {
+    let nodes = match parse_change(change, gateway.env.unix_time())? {
         ParsedUserChange::PutOrRemove(name, user) => gateway.change_user(name, user).await?,
         ParsedUserChange::Edit(name, edit) => gateway.edit_user(name, edit).await?,
     };
@@ -64,25 +65,24 @@ enum ParsedUserChange {
     Edit(String, UserEdit),
 }
 
-fn parse_change(change: Change, now: Duration) -> Result<ParsedUserChange, String> {
-    let token = |digits: String| parse_sha256_hex(&digits).ok_or("token-sha256: expected 64 hexadecimal digits");
+fn parse_change(change: Change, now: Duration) -> Result<ParsedUserChange, ApiError> {
     Ok(match change {
         Change::Remove { name } => ParsedUserChange::PutOrRemove(name, None),
         Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup } => {
             if let Some(invalid) = keyspace.as_ref().filter(|keyspace| !User::is_valid_name(keyspace)) {
-                return Err(format!("the keyspace {invalid:.100?}: {}", User::VALID_NAMES));
+                return Err(ApiError::bad_request("", format!("the keyspace {invalid:.100?}: {}", User::VALID_NAMES)));
             }
             let is_shared = users::is_shared_keyspace(&name, keyspace.as_deref());
             let prefixes_apply = prefixes_apply.unwrap_or(is_shared);
             if prefixes_apply && !is_shared {
-                return Err("prefixes-apply: requires the keyspace of another user".into());
+                return Err(ApiError::bad_request("", "prefixes-apply: requires the keyspace of another user"));
             }
-            let user = User::new(name.clone(), token(token_hash)?, to_stored_role(role), grants(read, write));
+            let user = User::new(name.clone(), parse_token_hash(&token_hash)?, to_stored_role(role), grants(read, write));
             ParsedUserChange::PutOrRemove(name, Some(User { may_back_up: backup, keyspace, prefixes_apply, ..user }))
         }
         Change::Rotate { name, token_hash, keep_old } => {
-            let keep_old = parse_user_duration(&keep_old).map_err(|reason| format!("keep-old: {reason}"))?;
-            ParsedUserChange::Edit(name, UserEdit::Rotate { token_hash: token(token_hash)?, now, keep_old })
+            let keep_old = parse_user_duration(&keep_old).map_err(|reason| ApiError::bad_request("", format!("keep-old: {reason}")))?;
+            ParsedUserChange::Edit(name, UserEdit::Rotate { token_hash: parse_token_hash(&token_hash)?, now, keep_old })
         }
         Change::Grant { name, rights } => ParsedUserChange::Edit(name, UserEdit::Grant(non_empty_rights(rights)?)),
         Change::Revoke { name, rights } => ParsedUserChange::Edit(name, UserEdit::Revoke(non_empty_rights(rights)?)),
@@ -90,10 +90,10 @@ fn parse_change(change: Change, now: Duration) -> Result<ParsedUserChange, Strin
 }
 
 /// Converts the rights of a grant or revoke command. Fails if they are empty.
-fn non_empty_rights(users::Rights { role, read, write, backup }: users::Rights) -> Result<Rights, &'static str> {
+fn non_empty_rights(users::Rights { role, read, write, backup }: users::Rights) -> Result<Rights, ApiError> {
     let rights = Rights { role: role.map(to_stored_role), grants: grants(read, write), may_back_up: backup };
     if rights.role.is_none() && rights.grants.is_empty() && !backup {
-        return Err("rights: a role, a prefix to read or write, or backup is needed");
+        return Err(ApiError::bad_request("", "rights: a role, a prefix to read or write, or backup is needed"));
     }
     Ok(rights)
 }
@@ -111,12 +111,7 @@ fn grants(read: Vec<String>, write: Vec<String>) -> Vec<Grant> {
     read.into_iter().map(grant(false)).chain(write.into_iter().map(grant(true))).collect()
 }
 
-/// Parses a SHA-256 hash from 64 hexadecimal digits.
-fn parse_sha256_hex(digits: &str) -> Option<[u8; 32]> {
-    let (pairs, rest) = digits.as_bytes().as_chunks::<2>();
-    // Parse digit by digit, because `from_str_radix` would accept a leading plus sign.
-    let digit = |digit: u8| char::from(digit).to_digit(16);
-    let byte = |[high, low]: &[u8; 2]| Some((digit(*high)? * 16 + digit(*low)?) as u8);
-    let bytes: Vec<u8> = pairs.iter().map(byte).collect::<Option<_>>()?;
-    bytes.try_into().ok().filter(|_| rest.is_empty())
+/// Parses a token's SHA-256 hash from 64 hexadecimal digits.
+fn parse_token_hash(digits: &str) -> Result<[u8; 32], ApiError> {
+    FromHex::from_hex(digits).map_err(|_| ApiError::bad_request("", "token-sha256: expected 64 hexadecimal digits"))
 }

@@ -45,7 +45,7 @@ impl BatchParser<'_> {
                 let reason = format!("a batch has more than {PARTS_MAX} parts");
                 return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", reason));
             }
-            parts.push(self.operation(parse_line(line).map_err(|reason| bad_request(format!("line {number}: {reason}")))?));
+            parts.push(self.operation(parse_line(number, line)?));
         }
         if parts.is_empty() {
             return Err(bad_request(r#"the body is empty; a batch has lines such as {"op":"get","key":"a"}"#));
@@ -112,17 +112,19 @@ impl BatchParser<'_> {
     }
 }
 
-fn parse_line(line: &str) -> Result<Part<'_>, String> {
+/// Parses one line of a batch. `number` is the line's number, for the error message.
+fn parse_line(number: usize, line: &str) -> Result<Part<'_>, ApiError> {
     const EXPECTED: &str = "each line of a batch is one JSON object";
+    let malformed = |reason: &str| bad_request(format!("line {number}: {reason}"));
     // Require an object explicitly, because serde would also accept the fields as a positional array.
     if !line.trim_ascii_start().starts_with('{') {
-        return Err(EXPECTED.into());
+        return Err(malformed(EXPECTED));
     }
     serde_json::from_str(line).map_err(|error| {
         // Drop serde's line number: it sees only this line, so it always reports line 1.
         let cause = super::json::describe_error(line.as_bytes(), &error).replace(" at line 1 column ", " at column ");
         let cause: String = cause.chars().take(ERROR_CHARS_MAX).collect();
-        if error.is_data() { cause } else { format!("{cause}; {EXPECTED}") }
+        if error.is_data() { malformed(&cause) } else { malformed(&format!("{cause}; {EXPECTED}")) }
     })
 }
 

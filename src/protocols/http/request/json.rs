@@ -7,6 +7,8 @@ use matrixkv_base::text::lookalike_hint;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
+use crate::error::ApiError;
+
 /// Maximum number of characters of an unknown field name that an error message quotes.
 const NAME_CHARS_MAX: usize = 100;
 
@@ -15,9 +17,9 @@ pub const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Parses `body` as a JSON object. Any field not in `known` is an error, so that a misspelled field is not silently
 /// ignored.
-pub fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, String> {
+pub fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, ApiError> {
     let text = str::from_utf8(body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body));
-    let text = text.map_err(|_| "the body is not UTF-8")?;
+    let text = text.map_err(|_| ApiError::bad_request("", "the body is not UTF-8"))?;
     let expected = || format!("expected a JSON object with {}", known.join(" and "));
     let mut reader = serde_json::Deserializer::from_str(text);
     let value = ShallowVisitor(known).deserialize(&mut reader).and_then(|value| reader.end().map(|()| value));
@@ -27,11 +29,14 @@ pub fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, String>
         } else {
             describe_error(text.as_bytes(), &error)
         };
-        format!("{cause}; {}", expected())
+        ApiError::bad_request("", format!("{cause}; {}", expected()))
     })?;
-    let Value::Object(fields) = value else { return Err(expected()) };
+    let Value::Object(fields) = value else { return Err(ApiError::bad_request("", expected())) };
     match fields.keys().find(|name| !known.contains(&name.as_str())) {
-        Some(other) => Err(format!("unknown field {other:?}; {}{}", expected(), misplaced_option_hint(other))),
+        Some(other) => {
+            let hint = misplaced_option_hint(other);
+            Err(ApiError::bad_request("", format!("unknown field {other:?}; {}{hint}", expected())))
+        }
         None => Ok(fields),
     }
 }
@@ -152,7 +157,7 @@ mod tests {
             let found = describe_error(body.as_bytes(), &Transaction::parse(body.as_bytes()).unwrap_err());
             assert!(found.contains(part), "{body}: {found}");
         }
-        let found = fields(br#"{"key":"k","value":"v","ttl":30}"#, &["key", "value"]).unwrap_err();
+        let found = fields(br#"{"key":"k","value":"v","ttl":30}"#, &["key", "value"]).unwrap_err().error;
         assert!(found.ends_with("/set?ttl=30s"), "{found}");
     }
 }
