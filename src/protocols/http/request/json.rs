@@ -65,14 +65,40 @@ pub fn describe_error(body: &[u8], error: &serde_json::Error) -> String {
         let letter = String::from_utf8_lossy(&after[..after.len().min(4)]).chars().take(1).collect::<String>();
         return lookalike_hint(&letter).map_or(message.clone(), |cause| format!("{message}: {cause}"));
     }
-    let Some(field) = last_field(before).filter(|_| message.starts_with("invalid type")) else { return message };
-    let example = match field {
-        "ttl" => r#"; a TTL has a unit, as in "ttl":"30s""#,
-        _ if message.contains("expected a string") => "; write it as a string, in quotes",
-        _ if message.starts_with("invalid type: string") => "; write it without quotes",
-        _ => "",
+    let (Some(field), Some(mismatch)) = (last_field(before), TypeMismatch::detect(error, after)) else { return message };
+    let example = match mismatch {
+        _ if field == "ttl" => r#"; a TTL has a unit, as in "ttl":"30s""#,
+        TypeMismatch::StringExpected => "; write it as a string, in quotes",
+        TypeMismatch::StringFound => "; write it without quotes",
+        TypeMismatch::Other => "",
     };
     format!("{field}: {message}{example}")
+}
+
+/// How the type of a JSON value differs from the type of its field.
+enum TypeMismatch {
+    StringExpected,
+    StringFound,
+    Other,
+}
+
+impl TypeMismatch {
+    /// Returns the mismatch that caused `error`, if any. `rest` is the body from the last byte that serde has read.
+    ///
+    /// serde_json puts wrong types, wrong values and unknown fields into one category, and keeps only a message for
+    /// them. So that message is the only source for whether the type was wrong, and for which type was expected. It
+    /// selects nothing but a hint, and a test below fails if its wording changes.
+    fn detect(error: &serde_json::Error, rest: &[u8]) -> Option<TypeMismatch> {
+        let message = error.to_string();
+        if !error.is_data() || !message.starts_with("invalid type") {
+            return None;
+        }
+        Some(match rest.first() {
+            Some(b'"') => TypeMismatch::StringFound,
+            _ if message.contains("expected a string") => TypeMismatch::StringExpected,
+            _ => TypeMismatch::Other,
+        })
+    }
 }
 
 /// Returns the name of the last JSON field in `before`, the text that precedes a parse error.
@@ -150,7 +176,9 @@ mod tests {
             (r#"{"then":[{"op":"set","key":"k","value":"v","ttl":30}]}"#, r#"as in "ttl":"30s""#),
             ("{\"then\": [\n{\"op\": \"set\", \"value\": 1.5}]}", "value: invalid type"),
             (r#"{"if":[{"key":"k","version":7}]}"#, "version: invalid type: integer `7`"),
+            (r#"{"if":[{"key":"k","version":7}]}"#, "as a string, in quotes"),
             (r#"{"then":[{"op":"add","key":"k","by":"1"}]}"#, "without quotes"),
+            (r#"{"then":[{"op":"add","key":"k","by":"expected a string"}]}"#, "without quotes"),
             ("{\u{201c}then\u{201d}:[]}", "a typographic quote"),
             ("{\"then\":\u{a0}[]}", "a no-break space"),
         ] {
