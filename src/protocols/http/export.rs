@@ -169,7 +169,7 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
         }
     }
     if !from.is_empty() {
-        parse::check_key_bytes("", from.len(), &gateway.limits)?;
+        parse::check_key_bytes("", &from, &gateway.limits)?;
     }
     Ok(ExportParams { from, view, snapshot, bytes_max })
 }

@@ -123,7 +123,7 @@ async fn get(
     key: Bytes,
 ) -> Result<Response, ApiError> {
     let conditions = Conditions::for_read(headers)?;
-    check_key_bytes(name, key.len(), &gateway.limits)?;
+    check_key_bytes(name, &key, &gateway.limits)?;
     let detail = ReadDetail::Ttl;
     let _in_flight = gateway.admit("get").map_err(|full| ApiError::for_key(name, full))?;
     let found = match gateway.read(Read { key, detail }).await {
@@ -178,7 +178,7 @@ async fn write(
     body: Body,
 ) -> Result<Response, ApiError> {
     let write = WriteOptions::new(headers, ttl.unwrap_or(Ttl::Forever))?;
-    check_key_bytes(name, key.len(), &gateway.limits)?;
+    check_key_bytes(name, &key, &gateway.limits)?;
     let is_allowed = gateway.caller().require_key_access(&key, false);
     is_allowed.map_err(|failure| ApiError { key: name.to_owned(), ..failure.into() })?;
     check_value_bytes(name, body.size_hint().lower() as usize, &gateway.limits)?;
@@ -218,7 +218,7 @@ mod tests {
         assert!(ttl("/kv/a?ttl=1s&ttl=2s", Method::PUT).unwrap_err().contains("twice"));
         assert!(ttl("/kv/what?", Method::PUT).unwrap_err().contains("%3F"));
         for invalid in ["", "30", "-1s", "0s", "1us", "9999999999999999d", "2000y"] {
-            assert!(ttl(&format!("/kv/a?ttl={invalid}"), Method::PUT).unwrap_err().contains("valid"), "{invalid}");
+            assert!(ttl(&format!("/kv/a?ttl={invalid}"), Method::PUT).unwrap_err().contains("expected a duration"), "{invalid}");
         }
     }
 }

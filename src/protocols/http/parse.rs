@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use matrixkv_base::{
     config::{Limits, parse_user_duration},
     types::ShardId,
-    wire::{ConsistentSnapshotId, Edit, Ttl},
+    wire::{ConsistentSnapshotId, Edit, Program, Ttl},
 };
 use serde_json::{Map, Value};
 
@@ -49,10 +49,10 @@ pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, A
 }
 
 pub(super) fn ttl(value: &str) -> Result<Ttl, ApiError> {
-    let valid = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
-    let ttl = parse_user_duration(value).map_err(|reason| ApiError::bad_request("", format!("{}; {reason}", valid())))?;
+    let expected = || format!("ttl={value}: expected a duration from 1ms to 1000 years, such as 30s or 1h30m");
+    let ttl = parse_user_duration(value).map_err(|reason| ApiError::bad_request("", format!("{}; {reason}", expected())))?;
     let millis = u64::try_from(ttl.as_millis()).ok().filter(|millis| (1..=Ttl::MILLIS_MAX).contains(millis));
-    Ok(Ttl::Millis(millis.ok_or_else(|| ApiError::bad_request("", valid()))?))
+    Ok(Ttl::Millis(millis.ok_or_else(|| ApiError::bad_request("", expected()))?))
 }
 
 /// Returns the request's `Idempotency-Key` header, if any. Fails if it is empty, too long, or repeated with different
@@ -238,24 +238,19 @@ fn key_field(fields: &mut Map<String, Value>, limits: &Limits) -> Result<String,
 }
 
 fn check_key(key: &str, limits: &Limits) -> Result<(), ApiError> {
-    check_key_bytes(key, key.len(), limits)
+    check_key_bytes(key, key.as_bytes(), limits)
 }
 
-/// Rejects a key length of zero or above the limit. `name` is the key as text, for the error response.
-pub(super) fn check_key_bytes(name: &str, bytes: usize, limits: &Limits) -> Result<(), ApiError> {
-    let max = limits.key_bytes_max;
-    if bytes == 0 || bytes > max {
-        // Do not echo an oversized key in the response.
-        let echo = if bytes > max { "" } else { name };
-        return Err(ApiError::bad_request(echo, format!("key: {bytes} bytes; 1 to {max} are valid")));
-    }
-    Ok(())
+/// Rejects a key that is empty or above the length limit. `name` is the key as text, for the error response.
+pub(super) fn check_key_bytes(name: &str, key: &[u8], limits: &Limits) -> Result<(), ApiError> {
+    // Do not echo an oversized key in the response.
+    let echo = if key.is_empty() { name } else { "" };
+    Program::check_key(key, limits.key_bytes_max).map_err(|error| ApiError::bad_request(echo, error.to_string()))
 }
 
 pub(super) fn check_value_bytes(key: &str, bytes: usize, limits: &Limits) -> Result<(), ApiError> {
-    let max = limits.value_bytes_max;
-    let reason = || format!("value: {bytes} bytes; 0 to {max} are valid");
-    if bytes > max { Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, key, reason())) } else { Ok(()) }
+    Program::check_value(bytes, limits.value_bytes_max)
+        .map_err(|error| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, key, error.to_string()))
 }
 
 pub(super) fn body_too_long(limits: &Limits) -> ApiError {
@@ -296,7 +291,7 @@ mod tests {
             (b"{\"key\":null,\"value\":\"v\"}", "", "key: must be a JSON string"),
             (b"{\"value\":\"v\"}", "", "key is missing"),
             (b"{\"key\":\"\",\"value\":\"v\"}", "", "1 to 8"),
-            (b"{\"key\":\"123456789\",\"value\":\"v\"}", "", "9 bytes; 1 to 8"),
+            (b"{\"key\":\"123456789\",\"value\":\"v\"}", "", "9 bytes, but the length must be 1 to 8"),
             (b"{\"key\":\"k\"}", "k", "value is missing"),
             (b"{\"key\":\"k\",\"value\":{}}", "k", "value: must be a JSON string"),
             (b"{\"key\":\"k\",\"value\":\"v\",\"valeu\":\"x\"}", "", "unknown field \"valeu\""),

@@ -59,7 +59,7 @@ impl WriteOptions {
 
     /// Applies `edit` to `key` and builds the response. `name` is the key as the response shows it.
     pub async fn run(&self, gateway: &Gateway, name: &str, key: Bytes, edit: Edit) -> Result<Response, ApiError> {
-        check_key_bytes(name, key.len(), &gateway.limits)?;
+        check_key_bytes(name, &key, &gateway.limits)?;
         let write = self.build_attempt(&key, &edit, self.conditions.first_attempt(), 0);
         let write = match &self.session {
             Some(session) => write.in_session(session.sequence(gateway.caller(), gateway.env.unix_time())?),

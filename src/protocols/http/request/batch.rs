@@ -57,7 +57,7 @@ impl BatchParser<'_> {
         let Part { op, key, key_base64, value, value_base64, ttl, if_match, if_none_match, .. } = part;
         let Part { client_session, idempotency_key, .. } = part;
         let key = self.field_bytes("key", key, key_base64)?.ok_or_else(|| bad_request("the field key is missing"))?;
-        check_key_bytes("", key.len(), self.limits)?;
+        check_key_bytes("", &key, self.limits)?;
         // Copy the key. The slow request log retains keys, and a slice would keep the whole body alive.
         let key = Bytes::copy_from_slice(&key);
         let edit = match (op, self.field_bytes("value", value, value_base64)?) {

@@ -56,7 +56,7 @@ pub fn watch_start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result
     let range = match (key, prefix, start, end) {
         (None, None, None, None) => None,
         (Some(key), None, None, None) => {
-            check_key_bytes("", key.len(), limits)?;
+            check_key_bytes("", &key, limits)?;
             Some(KeyRange::of_key(&key))
         }
         (None, Some(prefix), None, None) => Some(KeyRange::of_prefix(&prefix)),
@@ -123,7 +123,7 @@ pub fn range_to_delete(request: DeleteRange, limits: &Limits) -> Result<KeyRange
 /// Returns the shard boundary key from the body of `POST /merge` or `POST /presplit`.
 pub fn boundary(Border { key, key_base64 }: Border, limits: &Limits) -> Result<Vec<u8>, ApiError> {
     let key = field_bytes("key", key, key_base64, limits)?.ok_or_else(|| bad_request("the field key is missing"))?;
-    check_key_bytes("", key.len(), limits)?;
+    check_key_bytes("", &key, limits)?;
     Ok(key)
 }
 

@@ -103,7 +103,7 @@ fn required_field<T>(name: &str, field: Option<T>) -> Result<T, ApiError> {
 }
 
 fn key(key: Bytes, limits: &Limits) -> Result<Bytes, ApiError> {
-    check_key_bytes("", key.len(), limits).map(|()| key)
+    check_key_bytes("", &key, limits).map(|()| key)
 }
 
 fn value(value: Bytes, limits: &Limits) -> Result<Bytes, ApiError> {
@@ -119,7 +119,7 @@ fn step_ttl(ttl: &str) -> Result<Ttl, ApiError> {
     match ttl {
         "none" => Ok(Ttl::Forever),
         "keep" => Ok(Ttl::Keep),
-        _ => parse::ttl(ttl).map_err(|error| bad_request(format!("{}, and so are none and keep", error.error))),
+        _ => parse::ttl(ttl).map_err(|error| bad_request(format!("{}; none and keep are also accepted", error.error))),
     }
 }
 
