@@ -53,7 +53,7 @@ impl Stream {
     /// The next message; `None` when the connection has ended. Fails with an event that cannot be read.
     pub async fn next(&mut self) -> Result<Option<Message>, String> {
         loop {
-            if let Some(message) = self.parser.next_message()? {
+            if let Some(message) = self.parser.next_message().map_err(|error| error.to_string())? {
                 return Ok(Some(message));
             }
             let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
