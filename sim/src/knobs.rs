@@ -350,7 +350,13 @@ pub struct Place {
 impl Place {
     /// Where a simulated node is first.
     pub(crate) fn simulated(node: usize) -> Self {
-        Place { bind: "0.0.0.0".into(), host: Knobs::host(node), port: HTTP_PORT, bind_offset: 0, data: "/data/matrixkv".into() }
+        Place {
+            bind: "0.0.0.0".into(),
+            host: Knobs::host(node),
+            port: HTTP_PORT,
+            bind_offset: 0,
+            data: "/data/matrixkv".into(),
+        }
     }
 }
 

@@ -72,7 +72,11 @@ impl Target {
         let is_new = backup.cluster != Some(cluster_id);
         let has_users =
             backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());
-        let present = if is_new && has_users { tool.get::<Users>("/users").await.map_err(|error| error.to_string())?.users } else { Vec::new() };
+        let present = if is_new && has_users {
+            tool.get::<Users>("/users").await.map_err(|error| error.to_string())?.users
+        } else {
+            Vec::new()
+        };
         let must_protect = is_new && has_users && present.iter().all(|user| user.name == RESTORER);
         Ok(Target { is_new, present, must_protect })
     }

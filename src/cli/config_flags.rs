@@ -39,7 +39,11 @@ impl ConfigFlags {
         let given = std::mem::replace(&mut loaded.config.dir_data, chosen.clone());
         if given != chosen && !given.as_os_str().is_empty() {
             let reason = format!("{given:?} is on no volume; this node keeps its data in {chosen:?}");
-            loaded.warnings.push(Warning::Ignored { file: "the configuration".into(), key: "dir-data".into(), why: reason });
+            loaded.warnings.push(Warning::Ignored {
+                file: "the configuration".into(),
+                key: "dir-data".into(),
+                why: reason,
+            });
         }
         Ok(loaded)
     }

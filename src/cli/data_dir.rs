@@ -15,8 +15,11 @@ const OLD_DEFAULT: &str = "/tmp/matrixkv";
 pub fn choose(given: &Path, is_in_image: bool) -> Result<PathBuf> {
     let volume = Path::new(IMAGE_DATA_DIR);
     let directory = if given.as_os_str().is_empty() {
-        ensure!(!holds_data(OLD_DEFAULT.as_ref()), "dir-data is not set, and its former default {OLD_DEFAULT} holds a node's data. Move them to a \
-                 directory that outlives a reboot, and name it with --data");
+        ensure!(
+            !holds_data(OLD_DEFAULT.as_ref()),
+            "dir-data is not set, and its former default {OLD_DEFAULT} holds a node's data. Move them to a \
+                 directory that outlives a reboot, and name it with --data"
+        );
         ensure!(is_in_image, "a node needs a data directory: name one with --data, or with the key dir-data");
         volume
     } else {

@@ -142,11 +142,7 @@ fn print_salvage(dir: &Path, open: impl Fn() -> Result<Salvage, EngineError>) ->
 }
 
 /// Prints all readable rows in the format of `ctl load`. On an error, the rows read so far have already been printed.
-fn print_rows(
-    dir: &Path,
-    outdated: Option<KeyRange>,
-    open: impl FnMut() -> Result<View, EngineError>,
-) -> Result<()> {
+fn print_rows(dir: &Path, outdated: Option<KeyRange>, open: impl FnMut() -> Result<View, EngineError>) -> Result<()> {
     let mut out = BufWriter::new(stdout().lock());
     let mut written = writeln!(out, "{FIRST_LINE} of {}", dir.display());
     let mut unreadable = usize::from(outdated.is_some());
@@ -178,7 +174,10 @@ fn print_rows(
     });
     written.and_then(|()| out.flush())?;
     read.context("not all rows could be read")?;
-    ensure!(unreadable == 0, "not all rows could be read: {unreadable} lines that begin with \"# damaged\" name their keys");
+    ensure!(
+        unreadable == 0,
+        "not all rows could be read: {unreadable} lines that begin with \"# damaged\" name their keys"
+    );
     Ok(())
 }
 

@@ -40,7 +40,9 @@ pub async fn preflight(config: &Config) -> PreflightReport {
     report.check_addresses(config).await;
     report.warnings.extend(own_address::address_warning(config).await);
     report.check_data_dir(config);
-    report.warnings.extend(Mounts::read().volatility(&config.dir_data).map(|volatility| volatility.warning(&config.dir_data)));
+    report
+        .warnings
+        .extend(Mounts::read().volatility(&config.dir_data).map(|volatility| volatility.warning(&config.dir_data)));
     report
 }
 
@@ -99,7 +101,9 @@ impl PreflightReport {
                 self.warn_of_local_failure(format!("dir-data = {dir:?} is in use by a node"));
             }
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => match run_as::requested_ids() {
-                Ok(Some(_)) => self.warnings.push(format!("{}, unless the node is started as root and changes its owner", describe(error))),
+                Ok(Some(_)) => self
+                    .warnings
+                    .push(format!("{}, unless the node is started as root and changes its owner", describe(error))),
                 _ => self.warn_of_local_failure(describe(error)),
             },
             Err(error) => self.errors.push(describe(error)),

@@ -160,7 +160,11 @@ fn log_panic(panic: &std::panic::PanicHookInfo) {
         std::backtrace::BacktraceStatus::Captured => format!("\n{backtrace}"),
         _ => String::new(),
     };
-    tracing::error!("panicked at {}: {}{trace}", location.unwrap_or_default(), message.unwrap_or("no reason was given"));
+    tracing::error!(
+        "panicked at {}: {}{trace}",
+        location.unwrap_or_default(),
+        message.unwrap_or("no reason was given")
+    );
 }
 
 /// Shuts the runtime down, dropping the remaining tasks. Their connections close immediately, even if a thread is stuck

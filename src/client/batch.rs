@@ -129,7 +129,10 @@ impl BatchQueue {
         state.arrivals += 1;
         let number = state.arrivals;
         state.parts.insert(number, QueuedPart { part, timeout, caller });
-        (QueuedPartHandle { queue: self, number: Some(number), outcome }, !std::mem::replace(&mut state.has_sender, true))
+        (
+            QueuedPartHandle { queue: self, number: Some(number), outcome },
+            !std::mem::replace(&mut state.has_sender, true),
+        )
     }
 
     /// Removes the oldest requests from the queue, as one batch. If the returned flag is `true`, requests remain and
@@ -172,7 +175,9 @@ impl QueuedPartHandle<'_> {
     pub async fn outcome(&mut self) -> PartOutcome {
         let outcome = (&mut self.outcome).await;
         self.number = None;
-        outcome.unwrap_or_else(|_| PartOutcome::Failed(RequestError::Lost("the task sending the batch has stopped".into())))
+        outcome.unwrap_or_else(|_| {
+            PartOutcome::Failed(RequestError::Lost("the task sending the batch has stopped".into()))
+        })
     }
 
     /// Removes the request from the batch queue. Returns `false` if it was no longer queued, and so may have been sent.

@@ -323,7 +323,9 @@ impl NodeClientState {
     /// Takes the most recently used idle connection that is still open, and drops expired ones.
     fn take_idle(&mut self, now: Instant) -> Option<Connection> {
         while self.idle.pop_front_if(|(used, _)| now.since(*used) >= IDLE_TIMEOUT).is_some() {}
-        std::iter::from_fn(|| self.idle.pop_back()).map(|(_, connection)| connection).find(|idle_connection| !idle_connection.is_closed())
+        std::iter::from_fn(|| self.idle.pop_back())
+            .map(|(_, connection)| connection)
+            .find(|idle_connection| !idle_connection.is_closed())
     }
 
     /// Returns `connection` to the idle pool, and evicts the oldest one if the pool is full.

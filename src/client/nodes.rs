@@ -110,7 +110,8 @@ impl NodePool {
             |node: &NodeClient| node.reported_name().filter(|(name, _)| *name == leader).map(|(_, at)| at);
         // A node that has not responded recently may be paused and no longer the leader. A write sent to it would have
         // an unknown outcome, although any other node could serve it.
-        let is_fresh = |node: &NodeClient| last_response_as_leader(node).is_some_and(|at| now.since(at) < UNRESPONSIVE_AFTER);
+        let is_fresh =
+            |node: &NodeClient| last_response_as_leader(node).is_some_and(|at| now.since(at) < UNRESPONSIVE_AFTER);
         let index = nodes.iter().position(|node| is_fresh(node) && node.rank(now) == NodeRank::Serving);
         if index.is_none() {
             // Route hints identify the leader by an opaque name, which changes when a node gets a new data directory.

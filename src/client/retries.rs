@@ -122,7 +122,10 @@ impl Retries {
                     return Err(Failure::NotNow(stale.to_string()));
                 }
                 renumbered += 1;
-                invariant!(!in_flight.attempts.may_have_happened(), "a write that may have been applied must keep its sequence number");
+                invariant!(
+                    !in_flight.attempts.may_have_happened(),
+                    "a write that may have been applied must keep its sequence number"
+                );
                 // Drop the old lease first, so that the new one reuses the same session.
                 in_flight.lease = None;
                 in_flight.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.next));

@@ -62,8 +62,7 @@ impl SessionPool {
         let mut last_error = "no node address was given".to_owned();
         for node in nodes.by_rank() {
             let response = node.send(&nodes.env, nodes.timeout, Request::get("/version")).await;
-            match response.map_err(ResponseError::new).and_then(|(response, _)| parse_cluster_version(&response))
-            {
+            match response.map_err(ResponseError::new).and_then(|(response, _)| parse_cluster_version(&response)) {
                 Ok(version) => {
                     version.ensure_supported().map_err(|old| Failure::Invalid(old.to_string()))?;
                     self.state().version = Some(version);

@@ -143,7 +143,8 @@ impl<E: Env> Client<E> {
                 return result;
             }
             if env.now() >= deadline {
-                let reason = format!("every attempt conflicted with writes of other clients for {CONFLICT_RETRY_PERIOD:?}");
+                let reason =
+                    format!("every attempt conflicted with writes of other clients for {CONFLICT_RETRY_PERIOD:?}");
                 return Err(Failure::NotNow(reason).into());
             }
             // Back off for longer than the commit took. Commits on the same keys queue behind each other, so after a

@@ -206,7 +206,9 @@ fn report(
     let reads = results.reads.lock().expect("lock poisoned");
     let is_near = |write: &&LatencySample| {
         let began = Instant(write.finished_at.0.saturating_sub(write.latency.as_nanos() as u64));
-        splits.iter().any(|(observed_at, _)| began <= *observed_at && write.finished_at + SPLIT_DETECTION_DELAY >= *observed_at)
+        splits
+            .iter()
+            .any(|(observed_at, _)| began <= *observed_at && write.finished_at + SPLIT_DETECTION_DELAY >= *observed_at)
     };
     let (near, far): (Vec<LatencySample>, Vec<LatencySample>) = {
         let (near, far): (Vec<&LatencySample>, Vec<&LatencySample>) = writes.iter().partition(is_near);

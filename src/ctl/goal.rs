@@ -156,7 +156,8 @@ impl AdminClient<'_> {
             }
             Goal::StoreInState { store, state } => {
                 let actual = self.store_info(store).await?.map(|info| info.state);
-                Ok((actual != Some(*state)).then(|| format!("{store} is {}, not {}", json(actual), variant_name(state))))
+                Ok((actual != Some(*state))
+                    .then(|| format!("{store} is {}, not {}", json(actual), variant_name(state))))
             }
         }
     }

@@ -173,7 +173,7 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus> {
     let tls_files = tls_files(&args)?;
     let tls = match tls_files.clone() {
         Some(files) if args.secret.is_some() => Some(Tls::issue(files.ca, Box::new(Subject::ctl()))?),
-        Some(files) => Some(Tls::read(files, true)?),
+        Some(files) => Some(Tls::load(files, true)?),
         None => None,
     };
     if let CtlCommand::Backup(backup) = &args.command {
@@ -359,19 +359,22 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
         CtlCommand::Drain { store, wait } => {
             let build_command = |store: StoreRef| (Admin::Drain { store: store.id }, Goal::StoreEmpty { store });
             let exit_status = wait.admin_client(env, nodes).run_store_command(&store, build_command).await;
-            if let (CommandStatus::Done, Ok(status)) = (&exit_status, waiting::fetch_json(env, nodes, "/status").await) {
+            if let (CommandStatus::Done, Ok(status)) = (&exit_status, waiting::fetch_json(env, nodes, "/status").await)
+            {
                 show::zone_notices(&status).for_each(|notice| eprintln!("{notice}"));
             }
             exit_status
         }
         CtlCommand::Undrain { store, wait } => {
             let state = StoreState::Up;
-            let build_command = |store: StoreRef| (Admin::Undrain { store: store.id }, Goal::StoreInState { store, state });
+            let build_command =
+                |store: StoreRef| (Admin::Undrain { store: store.id }, Goal::StoreInState { store, state });
             wait.admin_client(env, nodes).run_store_command(&store, build_command).await
         }
         CtlCommand::RemoveStore { store, wait } => {
             let state = StoreState::Removed;
-            let build_command = |store: StoreRef| (Admin::RemoveStore { store: store.id }, Goal::StoreInState { store, state });
+            let build_command =
+                |store: StoreRef| (Admin::RemoveStore { store: store.id }, Goal::StoreInState { store, state });
             wait.admin_client(env, nodes).run_store_command(&store, build_command).await
         }
         CtlCommand::Recover { stores, yes, wait } => wait.admin_client(env, nodes).recover(&stores, yes).await,

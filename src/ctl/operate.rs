@@ -86,7 +86,11 @@ impl AdminClient<'_> {
     }
 
     /// Runs a command on `store`. `build_command` builds the command and its goal from the resolved store.
-    pub async fn run_store_command(&self, store: &str, build_command: impl FnOnce(StoreRef) -> (Admin, Goal)) -> CommandStatus {
+    pub async fn run_store_command(
+        &self,
+        store: &str,
+        build_command: impl FnOnce(StoreRef) -> (Admin, Goal),
+    ) -> CommandStatus {
         match self.find_store(store).await.map(build_command) {
             Ok((command, goal)) => self.run_command(command, goal).await,
             Err(exit_status) => exit_status,
@@ -252,9 +256,8 @@ impl AdminClient<'_> {
         let mut denials = DenialTracker::default();
         loop {
             let reached = self.check_goal(goal).await;
-            let is_final = denials
-                .is_permanent(self.env, self.nodes, reached.as_ref().is_err_and(|error| error.is_denied))
-                .await;
+            let is_final =
+                denials.is_permanent(self.env, self.nodes, reached.as_ref().is_err_and(|error| error.is_denied)).await;
             let pending_reason = match reached {
                 Ok(None) => {
                     print_line!("{goal}");
@@ -294,7 +297,11 @@ impl AdminClient<'_> {
                                 return GoalWaitResult::Finished(CommandStatus::Done);
                             }
                             OperatorOutcome::Overtaken => return GoalWaitResult::ShardChanged,
-                            _ => return GoalWaitResult::Finished(report_error(&format!("{pending_reason}: {description}"))),
+                            _ => {
+                                return GoalWaitResult::Finished(report_error(&format!(
+                                    "{pending_reason}: {description}"
+                                )));
+                            }
                         },
                     }
                 }

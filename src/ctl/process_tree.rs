@@ -60,7 +60,8 @@ impl ProcessTree {
         // The terminal already sent SIGINT or SIGQUIT to the whole foreground group. Do not duplicate it, since many
         // programs treat a second Ctrl-C as a forced exit.
         let own = Some(getpgrp().as_raw_pid());
-        let both_in_foreground = stat_field(getpid(), STAT_FOREGROUND_GROUP) == own && stat_field(self.root, STAT_GROUP) == own;
+        let both_in_foreground =
+            stat_field(getpid(), STAT_FOREGROUND_GROUP) == own && stat_field(self.root, STAT_GROUP) == own;
         if !(both_in_foreground && matches!(signal, Signal::INT | Signal::QUIT)) {
             let _ = kill_process(self.root, signal);
         }

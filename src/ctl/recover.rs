@@ -80,7 +80,9 @@ impl RecoveryImpact {
         // Warn about transactions that only read a lost key too. A transaction's commit record is stored in the shard
         // of its first key, even if that key is only read.
         print_line!("these transactions may be torn, so that only some of their writes remain, also on other keys:");
-        self.recovered_ranges.iter().for_each(|keys| print_line!("  those that read or wrote a key {}", describe_range(keys)));
+        self.recovered_ranges
+            .iter()
+            .for_each(|keys| print_line!("  those that read or wrote a key {}", describe_range(keys)));
         print_line!(
             "an Idempotency-Key is lost with the first key that its request writes, so a retry may be applied twice, also \
              to other keys"
@@ -160,8 +162,7 @@ impl AdminClient<'_> {
         let mut reported = String::new();
         let mut first_at = None;
         loop {
-            let Answer { status, body, .. } =
-                send_request(self.env, self.nodes, "GET", &path, &[]).await?;
+            let Answer { status, body, .. } = send_request(self.env, self.nodes, "GET", &path, &[]).await?;
             match status {
                 200 => {
                     let preview = decode(&body)?;

@@ -79,8 +79,11 @@ impl AdminClient<'_> {
             self.env.sleep(POLL_INTERVAL).await;
             restore = self.get("/restored").await?;
         }
-        ensure!(restore.state != RestoreState::None, "this node takes part in no restore from snapshots: it has no `restored`, a used name, or a new data \
-                        folder. See docs/snapshots.md; for a backup use `matrixkv ctl restore DIR`");
+        ensure!(
+            restore.state != RestoreState::None,
+            "this node takes part in no restore from snapshots: it has no `restored`, a used name, or a new data \
+                        folder. See docs/snapshots.md; for a backup use `matrixkv ctl restore DIR`"
+        );
         ensure!(restore.why.is_empty(), restore.why);
         Ok(restore)
     }

@@ -98,7 +98,8 @@ type Warnings = BTreeMap<&'static str, usize>;
 impl RowsFile {
     /// Reads all key-value pairs from the file, and prints any warnings. An error includes the line number.
     pub(super) fn read(&self) -> Result<Pairs> {
-        let input = text::open_limited(&self.file, memory_max()).map_err(|error| anyhow!(self.describe_io_error(&error)))?;
+        let input =
+            text::open_limited(&self.file, memory_max()).map_err(|error| anyhow!(self.describe_io_error(&error)))?;
         let (pairs, warnings) = self.parse(input)?;
         for (warning, line) in warnings {
             eprintln!("matrixkv: warning: {}:{line}: {warning}", self.name());
@@ -111,7 +112,8 @@ impl RowsFile {
     }
 
     fn describe_io_error(&self, error: &io::Error) -> String {
-        let advice = if error.kind() == ErrorKind::FileTooLarge { format!(": {FILE_TOO_LARGE_HINT}") } else { String::new() };
+        let advice =
+            if error.kind() == ErrorKind::FileTooLarge { format!(": {FILE_TOO_LARGE_HINT}") } else { String::new() };
         format!("{}: {error}{advice}", self.name())
     }
 
@@ -223,7 +225,10 @@ impl<'a> RowParser<'a> {
         self.row_line = self.line + 1;
         let RowsFile { format, separator, .. } = *self.options;
         let has_tab = if chunk.ends_with('\n') { chunk } else { line }.contains('\t');
-        ensure!(line.trim_end() != INCREMENT, "this file has only the changes of an incremental backup; `ctl restore` takes its folder");
+        ensure!(
+            line.trim_end() != INCREMENT,
+            "this file has only the changes of an incremental backup; `ctl restore` takes its folder"
+        );
         if PairReader::is_header(line) || format == Some(Format::Tsv) {
             return Ok(Layout::Tsv);
         }

@@ -271,7 +271,8 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
     // A program expects a single JSON object, which includes the start of the next page.
     let is_one_page = out::is_json() && !all;
     while rows_left > 0 && !pages.is_done() {
-        let read = if is_one_page { pages.read(client, rows_left).await } else { pages.read_output(client, rows_left).await };
+        let read =
+            if is_one_page { pages.read(client, rows_left).await } else { pages.read_output(client, rows_left).await };
         let (page, body) = match read {
             Ok(read) => read,
             Err(exit_status) => {

@@ -98,7 +98,10 @@ fn merge_comparisons(later: &mut Compared, earlier: &Compared) {
 
 /// Sends `request` to `POST /verify`, or fetches the progress if it is `None`.
 async fn request_verify(client: &Client<Platform>, request: Option<Verify>) -> Result<Verified, CommandStatus> {
-    let body = request.as_ref().map(|request| serde_json::to_vec(request).expect("API types serialize to JSON")).unwrap_or_default();
+    let body = request
+        .as_ref()
+        .map(|request| serde_json::to_vec(request).expect("API types serialize to JSON"))
+        .unwrap_or_default();
     let response = client.request(if request.is_some() { "POST" } else { "GET" }, "/verify", None, &body).await;
     decode(&require_ok(response)?.body).map_err(|error| report_error(&error))
 }
@@ -134,7 +137,8 @@ fn lost_keys(verified: &Verified) -> std::collections::BTreeSet<&String> {
 }
 
 fn report(verified: &Verified) -> CommandStatus {
-    let Compared { equal, different, undecided } = verified.replicas.as_ref().expect("replicas are compared once all stores have finished scrubbing");
+    let Compared { equal, different, undecided } =
+        verified.replicas.as_ref().expect("replicas are compared once all stores have finished scrubbing");
     let is_healthy =
         |store: &VerifiedStore| store.state == ScrubState::Done && store.damaged == 0 && store.miscounted.is_empty();
     let is_healthy = verified.stores.iter().all(is_healthy) && different.is_empty() && undecided.is_empty();

@@ -253,7 +253,12 @@ impl PlacementSettings {
 
 /// Describes the first store whose replica or leader count is more than `tolerance_percent` percent off the average of the stores
 /// that should hold as many.
-fn check_balance(shards: &[Shard], stores: &[&Store], placement: &PlacementSettings, tolerance_percent: f64) -> Option<String> {
+fn check_balance(
+    shards: &[Shard],
+    stores: &[&Store],
+    placement: &PlacementSettings,
+    tolerance_percent: f64,
+) -> Option<String> {
     let mut held = BTreeMap::new();
     let mut led = BTreeMap::new();
     for replica in shards.iter().flat_map(|shard| &shard.replicas) {
@@ -264,7 +269,9 @@ fn check_balance(shards: &[Shard], stores: &[&Store], placement: &PlacementSetti
         let count = |store: &&Store| counts.get(&store.store_id).copied().unwrap_or_default();
         let average = group.iter().map(count).sum::<f64>() / group.len() as f64;
         // Always tolerate a difference of one.
-        let off = group.iter().find(|store| (count(store) - average).abs() > (average * tolerance_percent / 100.0).max(1.0))?;
+        let off = group
+            .iter()
+            .find(|store| (count(store) - average).abs() > (average * tolerance_percent / 100.0).max(1.0))?;
         Some(format!("store {} has {} {what}; the average of its peers is {average:.0}", off.store_id, count(off)))
     };
     let replicas = placement.replica_balance_groups(stores).iter().find_map(|group| check(group, &held, "replicas"));

@@ -299,7 +299,8 @@ async fn issue_token(
         out::print(json!({ "name": name, "token": token }));
         return CommandStatus::Done;
     }
-    let exit_status = print_done(response, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
+    let exit_status =
+        print_done(response, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
     if exit_status == CommandStatus::Unknown {
         eprintln!("matrixkv: if the command has taken effect for {name}, its token is {token}");
     }

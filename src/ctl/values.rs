@@ -65,7 +65,10 @@ pub fn node(text: &str, has_tls: bool) -> Result<String> {
     if host.is_empty() || host.contains(['/', '?', ' ']) {
         bail!("--node: {host:?} is not host:port; several nodes have commas between them");
     }
-    ensure!(host.parse::<std::net::Ipv6Addr>().is_err(), "--node: write the IPv6 address in brackets, as [{host}] or [{host}]:{PORT}");
+    ensure!(
+        host.parse::<std::net::Ipv6Addr>().is_err(),
+        "--node: write the IPv6 address in brackets, as [{host}] or [{host}]:{PORT}"
+    );
     Ok(if host.contains(':') && !host.ends_with(']') { address.to_owned() } else { format!("{address}:{port}") })
 }
 

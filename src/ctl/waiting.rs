@@ -38,7 +38,9 @@ pub(super) async fn fetch_json<T: DeserializeOwned>(
     path: &str,
 ) -> Result<T, FetchError> {
     match send_request(env, nodes, "GET", path, &[]).await {
-        Ok(Answer { status: 200, body, .. }) => decode(&body).map_err(|error| FetchError::transient(format!("{error:#}"))),
+        Ok(Answer { status: 200, body, .. }) => {
+            decode(&body).map_err(|error| FetchError::transient(format!("{error:#}")))
+        }
         Ok(Answer { status: 401, body, .. }) => {
             Err(FetchError { message: format!("{}; {TOKEN_HINT}", reason(401, &body)), is_denied: true })
         }

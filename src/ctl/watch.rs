@@ -46,7 +46,9 @@ impl WatchArgs {
         match (&self.key, &self.prefix, &self.end) {
             (Some(start), None, Some(end)) if !end.is_empty() && end <= start => bail!("--end must come after the key"),
             (Some(start), None, Some(end)) => Ok(Keys::range(start, end)),
-            (Some(key), None, None) if key.is_empty() => bail!("the key must not be empty; --prefix '' watches all keys"),
+            (Some(key), None, None) if key.is_empty() => {
+                bail!("the key must not be empty; --prefix '' watches all keys")
+            }
             (Some(key), None, None) => Ok(Keys::one(key)),
             (Some(prefix), Some(None), _) | (None, Some(Some(prefix)), _) => Ok(Keys::prefix(prefix)),
             _ => bail!("give either a key or --prefix PREFIX"),

@@ -57,7 +57,8 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
         } else {
             done_signal.raised().await;
         }
-        let resolved = self.cached_result(host).unwrap_or_else(|| Err(io::Error::other("the lookup was abandoned").into()));
+        let resolved =
+            self.cached_result(host).unwrap_or_else(|| Err(io::Error::other("the lookup was abandoned").into()));
         // Docker and Kubernetes remove the DNS name of a stopped container, so a stopped node is more likely than a
         // wrong name.
         let describe = |reason| format!("the name does not resolve: {reason} (its container may be stopped)");
@@ -88,9 +89,15 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
         let done_sender = SignalSender::new();
         let done_signal = done_sender.signal();
         let earlier = hosts.remove(host);
-        invariant!(earlier.as_ref().is_none_or(|entry| entry.lookup_done.is_raised()), "two concurrent DNS lookups for {host}");
+        invariant!(
+            earlier.as_ref().is_none_or(|entry| entry.lookup_done.is_raised()),
+            "two concurrent DNS lookups for {host}"
+        );
         let result = earlier.and_then(|entry| entry.result);
-        invariant!(result.as_ref().is_none_or(|(at, _)| now.since(*at) <= CACHE_TTL), "expired DNS result for {host} was not evicted");
+        invariant!(
+            result.as_ref().is_none_or(|(at, _)| now.since(*at) <= CACHE_TTL),
+            "expired DNS result for {host} was not evicted"
+        );
         hosts.insert(host.to_owned(), HostEntry { result, lookup_done: done_signal.clone() });
         drop(hosts);
         let cache = self.clone();

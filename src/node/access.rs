@@ -170,9 +170,11 @@ impl AccessControl {
         }
         let Some(token) = token else { return Caller::Unauthenticated("a user's token is needed") };
         let found = match &token.hash {
-            Some(hash) => {
-                users.by_token.get(hash).filter(|(user, _)| token.matches_user(user)).map(|(user, expiry)| (user, *expiry))
-            }
+            Some(hash) => users
+                .by_token
+                .get(hash)
+                .filter(|(user, _)| token.matches_user(user))
+                .map(|(user, expiry)| (user, *expiry)),
             None => token.name.as_ref().and_then(|name| users.by_name.get(name)).map(|user| (user, None)),
         };
         match found {

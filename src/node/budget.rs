@@ -144,7 +144,11 @@ impl Pool {
         } else if after < before {
             reservation.0 = reservation.0.take().and_then(|mut permit| permit.split(after));
         }
-        invariant!(reservation.size() == after, "reservation of {before} was resized to {}, expected {after}", reservation.size());
+        invariant!(
+            reservation.size() == after,
+            "reservation of {before} was resized to {}, expected {after}",
+            reservation.size()
+        );
         Ok(())
     }
 }

@@ -212,7 +212,8 @@ impl Node {
         let services =
             ClientServices::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
         let issuers = services.watches.issuers.clone();
-        issuers.set_own(own_versions.iter().map(|own| TokenIssuer::new(data_dir.record.node, own.incarnation)).collect());
+        issuers
+            .set_own(own_versions.iter().map(|own| TokenIssuer::new(data_dir.record.node, own.incarnation)).collect());
         let disk_state = Arc::new(DiskState::new(data_dir.prophet.clone()));
         let fencing = Mutex::new(data_dir.new_fencing(&config));
         let saved_address_book = SavedAddressBook::new(data_dir.address_book.clone());
@@ -304,7 +305,8 @@ impl Node {
         context.env.spawn("dispatch", dispatcher.run(events, local_calls));
         let watch = peers.clone().watch(context.env.clone(), context.network.clone(), address_book);
         context.env.spawn("judge peers", watch);
-        let startup_checks = run_startup_checks(context.clone(), data_dir.clone(), peers, moved, discovered.clone(), may_start_sender);
+        let startup_checks =
+            run_startup_checks(context.clone(), data_dir.clone(), peers, moved, discovered.clone(), may_start_sender);
         context.spawn("ask whether this is an old copy", startup_checks);
         if context.config.prophet.prophet_node {
             serve_discovery(&context, &discovered, stop.clone()).await?;
@@ -434,8 +436,9 @@ async fn serve_discovery(
     let bootstrap_status = move || peer_list::own_bootstrap_status(&own, had_cluster);
     let handler = DiscoveryHandler { members: Box::new(members), bootstrap_status: Box::new(bootstrap_status) };
     let address = context.config.client_url_bind_address();
-    let port =
-        Port::open(&context.env, PortType::Tool, &address).await.map_err(|error| NodeError::Start(error.to_string()))?;
+    let port = Port::open(&context.env, PortType::Tool, &address)
+        .await
+        .map_err(|error| NodeError::Start(error.to_string()))?;
     // Discovery is not client traffic, so the port shares neither the status nor the metrics of the client ports.
     let port_context = PortContext {
         limits: context.config.limits.clone(),

@@ -89,7 +89,7 @@ fn a_key_that_the_new_cluster_refuses_costs_no_other_key() {
     done(&old, &["split", "m"]);
     done(&old, &["backup", backup.to_str().unwrap()]);
     let (code, out, error) = ctl(&new, &["restore", backup.to_str().unwrap()]);
-    assert!(code == 1 && out.contains("1 of 2 keys") && error.contains("0 to 1024 are valid"), "{out}{error}");
+    assert!(code == 1 && out.contains("1 of 2 keys") && error.contains("the limit is 1024"), "{out}{error}");
     assert!(new.reads("z", "1"));
 }
 

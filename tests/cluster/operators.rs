@@ -159,8 +159,8 @@ fn impossible_commands_are_refused_and_change_nothing() {
     let long = "k".repeat(4097);
 
     refused(node, &["split", "m"], 1, "begins there already");
-    refused(node, &["split", ""], 1, "0 bytes; 1 to 4096 are valid");
-    refused(node, &["split", &long], 1, "4097 bytes; 1 to 4096 are valid");
+    refused(node, &["split", ""], 1, "0 bytes, but the length must be 1 to 4096");
+    refused(node, &["split", &long], 1, "4097 bytes, but the length must be 1 to 4096");
     for store in &stores {
         refused(node, &["add-replica", &shard, store], 1, "has one");
         refused(node, &["drain", store], 1, "2 stores would be left in use, and each shard wants 3 replicas");
@@ -187,7 +187,7 @@ fn impossible_commands_are_refused_and_change_nothing() {
         ("{\"key\":7}", "key: must be a JSON string"),
         ("{\"key\":null}", "key: must be a JSON string"),
         ("{\"key\":\"a\",\"shard\":1}", "unknown field \"shard\""),
-        ("{\"key\":\"\"}", "0 bytes; 1 to 4096 are valid"),
+        ("{\"key\":\"\"}", "0 bytes, but the length must be 1 to 4096"),
     ] {
         refused_post(node, "/split", body, 400, why);
     }

@@ -76,10 +76,7 @@ fn an_invalid_setting_is_refused_with_the_valid_choices() {
     }
     for body in ["", "[]", "{\"key\":\"max-replicas\"}", "{\"key\":\"max-replicas\",\"value\":1}"] {
         let answer = node.request("POST", "/config", body.as_bytes());
-        assert!(
-            answer.status == 400 && answer.body.contains("invalid request body"),
-            "{body}: {answer:?}"
-        );
+        assert!(answer.status == 400 && answer.body.contains("invalid request body"), "{body}: {answer:?}");
     }
     assert_eq!(node.request("PUT", "/config", b"{}").status, 405);
     assert_eq!(asked(&node, "/config"), before);

@@ -206,9 +206,11 @@ impl Cluster {
     }
 
     /// As the real one, it passes over silent stores and those that know of a damaged file.
-    fn verify(&self) -> Result<BTreeSet<StoreId>, String> {
+    fn verify(&self) -> Result<BTreeSet<StoreId>, matrixkv::Rejection> {
         let asked = self.stores().filter(|(_, node)| node.is_started && node.life.marker().is_none());
-        asked.map(|(store, node)| if node.fault().is_none() { Ok(store) } else { Err(String::new()) }).collect()
+        asked
+            .map(|(store, node)| if node.fault().is_none() { Ok(store) } else { Err("a file is corrupt".into()) })
+            .collect()
     }
 
     /// The node `own` after its next action, with each result that this can have.
@@ -374,7 +376,7 @@ fn files_are_taken_back_only_on_evidence() {
             (with(PeerResponse::Pending), "node3 does not confirm"),
             (with(PeerResponse::LastVersion(Some(version(1, 11)))), "node3 does not confirm"),
         ] {
-            let refusal = life.authorize_unquarantine(7, &inquiry).unwrap_err();
+            let refusal = life.authorize_unquarantine(7, &inquiry).unwrap_err().to_string();
             assert!(refusal.contains(why), "{refusal}");
         }
     });

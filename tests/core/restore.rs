@@ -98,11 +98,11 @@ fn only_a_missing_store_can_be_given_up() {
     let mut nodes = nodes([whole(), whole()]);
     nodes.push(NodeRestoreState::default());
     assert_eq!(agree(&mut nodes), None);
-    assert!(wait(&mut nodes[0]).confirm(&["node3".into()], false).unwrap_err().contains("answers"));
+    assert!(wait(&mut nodes[0]).confirm(&["node3".into()], false).unwrap_err().0.contains("answers"));
     nodes.pop();
     assert_eq!(agree(&mut nodes), None);
     assert!(wait(&mut nodes[0]).confirm(&["node3".into(), "node2".into()], false).is_err());
-    assert!(wait(&mut nodes[0]).confirm(&[], true).unwrap_err().contains("not known"));
+    assert!(wait(&mut nodes[0]).confirm(&[], true).unwrap_err().0.contains("not known"));
     assert_eq!(agree(&mut nodes), None, "a refused command changes nothing");
 
     wait(&mut nodes[0]).confirm(&["node3".into()], false).unwrap();
@@ -137,5 +137,5 @@ fn a_node_with_outdated_users_gives_no_store_up() {
     let newer = RestoreReport { store: store(2, Incarnation(2)), knowledge, ..RestoreReport::default() };
     let mut older = node(1, 2, whole());
     wait(&mut older).step(vec![RestoreQueryReply::Waiting(Box::new(newer))]);
-    assert!(wait(&mut older).confirm(&["node3".into()], false).unwrap_err().contains("node2 has newer users"));
+    assert!(wait(&mut older).confirm(&["node3".into()], false).unwrap_err().0.contains("node2 has newer users"));
 }

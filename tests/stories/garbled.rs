@@ -7,7 +7,8 @@ use matrixkv::{
     store::Input,
     types::{CallId, Epoch, Incarnation, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
     wire::{
-        Body, DataRequest, PinnedViewId, Op, RaftMessage, Removal, Request, SnapshotChunk, SnapshotId, StoreHeartbeatResponse, encode,
+        Body, DataRequest, Op, PinnedViewId, RaftMessage, Removal, Request, SnapshotChunk, SnapshotId,
+        StoreHeartbeatResponse, encode,
     },
 };
 use matrixkv_story::story::Cluster;
@@ -149,7 +150,16 @@ fn create(cluster: &mut Cluster, shards: &[(u64, KeyRange)]) {
     let (create, settings) = (create.collect(), Box::new(Config::default().cluster));
     let (version, data_dir_version) = Default::default();
     let (stores, members, recover, lost_quorum_shards) = Default::default();
-    let orders = StoreHeartbeatResponse { stores, members, create, recover, lost_quorum_shards, version, data_dir_version, settings };
+    let orders = StoreHeartbeatResponse {
+        stores,
+        members,
+        create,
+        recover,
+        lost_quorum_shards,
+        version,
+        data_dir_version,
+        settings,
+    };
     cluster.input(1, Input::StoreHeartbeatResponse(orders));
 }
 

@@ -106,11 +106,15 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::ReadIgnoresLock | Bug::FollowerReadsPastLock | Bug::ReadOnlyTxnIgnoresLocks => {
             (&[Transactions, Linearizable], &[Story("no_read_passes_a_write_that_may_be_committed")])
         }
-        Bug::MissCreateAndDeleteBetweenReads => (&[Transactions, Linearizable], &[Story("a_key_that_came_and_went_is_changed")]),
+        Bug::MissCreateAndDeleteBetweenReads => {
+            (&[Transactions, Linearizable], &[Story("a_key_that_came_and_went_is_changed")])
+        }
         Bug::CommitWithoutPrimaryLock | Bug::RelockAbortedTxn | Bug::SplitForgetsAbortedTxns => {
             (&[Transactions, Linearizable], &[Story("an_aborted_transaction_does_not_commit")])
         }
-        Bug::ReleasePrimaryLockFirst => (&[Transactions, Linearizable], &[Scenario("transactions::readers_reach_one_shard_late")]),
+        Bug::ReleasePrimaryLockFirst => {
+            (&[Transactions, Linearizable], &[Scenario("transactions::readers_reach_one_shard_late")])
+        }
         Bug::UnlockOnUnknownCommit => {
             (&[Transactions, Linearizable], &[Scenario("transactions::leaders_stall_at_their_commits")])
         }
@@ -124,7 +128,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::ReadOnce | Bug::CountLatePause | Bug::ConsistentSnapshotIgnoresPrimaryLock => {
             (&[Transactions], &[Scenario("transactions::readers_reach_one_shard_late")])
         }
-        Bug::ConsistentSnapshotWithChangedLog | Bug::ConsistentSnapshotReadsLatest => (&[Transactions], &[Story("a_cut_shows_the_moment_of_its_pause")]),
+        Bug::ConsistentSnapshotWithChangedLog | Bug::ConsistentSnapshotReadsLatest => {
+            (&[Transactions], &[Story("a_cut_shows_the_moment_of_its_pause")])
+        }
         Bug::ScanSkipsPageValidation | Bug::CheckIgnoresLocks => {
             (&[Transactions], &[Scenario("transactions::plain_scans_meet_transactions")])
         }
@@ -147,14 +153,18 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             &[Ranges, Durable, Linearizable, Election],
             &[Scenario("moves::removed_replicas_are_gone_whatever_they_heard")],
         ),
-        Bug::DestroyIfUnknownToProphet => (&[Ranges, Durable, Linearizable, Election], &[Scenario("prophet::prophet_changes_hands")]),
+        Bug::DestroyIfUnknownToProphet => {
+            (&[Ranges, Durable, Linearizable, Election], &[Scenario("prophet::prophet_changes_hands")])
+        }
         Bug::SnapshotIndex => {
             (&[Applied, LogMatching], &[Scenario("snapshots::the_receiver_of_a_snapshot_crashes_at_every_step")])
         }
         Bug::GiveIdTwice => {
             (&[Ranges, Applied, Election, LogMatching, Panic], &[Scenario("prophet::prophet_changes_hands")])
         }
-        Bug::RecreateDestroyedReplica => (&[Ranges, Election], &[Scenario("moves::removed_replicas_are_gone_whatever_they_heard")]),
+        Bug::RecreateDestroyedReplica => {
+            (&[Ranges, Election], &[Scenario("moves::removed_replicas_are_gone_whatever_they_heard")])
+        }
         Bug::OverlappedDestroy => {
             (&[Applied, Durable, Linearizable, Quarantined], &[Scenario("moves::everything_moves_at_once")])
         }
@@ -253,15 +263,21 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         }
 
         // A conditional write replaces a value that does not match its condition.
-        Bug::CheckConditionBeforeProposal => (&[Linearizable], &[Scenario("workloads::clients_race_to_replace_the_same_value")]),
+        Bug::CheckConditionBeforeProposal => {
+            (&[Linearizable], &[Scenario("workloads::clients_race_to_replace_the_same_value")])
+        }
 
         // Values go before their TTL is over.
-        Bug::UseNodeClockForTtls => (&[Keys, Linearizable, Durable], &[Story("a_new_leader_goes_on_with_the_time_of_the_shard")]),
+        Bug::UseNodeClockForTtls => {
+            (&[Keys, Linearizable, Durable], &[Story("a_new_leader_goes_on_with_the_time_of_the_shard")])
+        }
         Bug::TrustFastestWallClock => (&[Keys], &[Scenario("workloads::ttls_and_retries_outlast_a_stop")]),
         Bug::ExpireNewer => (&[Keys, Linearizable, Durable], &[Story("a_key_goes_when_its_time_is_over")]),
 
         // Values outlive their TTL, or a retry is applied again.
-        Bug::TtlsIgnoreDowntime | Bug::OutageExpiresWriteIds => (&[Keys], &[Scenario("workloads::ttls_and_retries_outlast_a_stop")]),
+        Bug::TtlsIgnoreDowntime | Bug::OutageExpiresWriteIds => {
+            (&[Keys], &[Scenario("workloads::ttls_and_retries_outlast_a_stop")])
+        }
         Bug::TtlsIgnoreProcessPauses => (&[Keys], &[Scenario("workloads::ttls_run_while_nodes_are_frozen")]),
         Bug::TtlsIgnoreQueueTime => (
             &[Keys],
@@ -384,12 +400,17 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::TrustEmptyWatchHistory | Bug::SnapshotKeepsWatchHistory | Bug::TrustTrimmedWatchHistory => {
             (ANY, &[Story("a_history_that_is_gone_is_not_passed_over")])
         }
-        Bug::SplitLosesHistory | Bug::ServeWatchBeyondRange | Bug::WatchListingReportsLaterRevision | Bug::SilentExpiry => {
-            (ANY, &[Story("a_watch_hears_each_change_once")])
+        Bug::SplitLosesHistory
+        | Bug::ServeWatchBeyondRange
+        | Bug::WatchListingReportsLaterRevision
+        | Bug::SilentExpiry => (ANY, &[Story("a_watch_hears_each_change_once")]),
+        Bug::TrustWatchHistoryAfterMerge | Bug::MergeDiscardsWatchHistory => {
+            (ANY, &[Story("a_watch_goes_on_over_a_merge")])
         }
-        Bug::TrustWatchHistoryAfterMerge | Bug::MergeDiscardsWatchHistory => (ANY, &[Story("a_watch_goes_on_over_a_merge")]),
         Bug::WatchRevisionGoesBack => (ANY, &[Scenario("watches::watchers_are_ahead_of_their_nodes")]),
-        Bug::WatchAcceptsOldChanges | Bug::WatchSkipsCompactedChanges => (ANY, &[Scenario("watches::watchers_learn_of_lost_history")]),
+        Bug::WatchAcceptsOldChanges | Bug::WatchSkipsCompactedChanges => {
+            (ANY, &[Scenario("watches::watchers_learn_of_lost_history")])
+        }
         Bug::KeepStreamWithoutRights => (ANY, &[Scenario("watches::a_watch_ends_with_the_rights_of_its_user")]),
 
         Bug::RestoreWithoutSession => (ANY, &[Processes("late_writes::no_write_of_a_restore_arrives_late")]),
@@ -482,7 +503,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         }
         Bug::ForgetResults => (&[Answer], &[Scenario("workloads::locks_and_counters_through_all_faults")]),
         Bug::HoldLockPastTtl => (&[Linearizable], &[Scenario("workloads::locks_and_counters_through_all_faults")]),
-        Bug::LockTtlFromResponse => (ANY, &[Processes("locks::a_holder_with_late_answers_gives_up_before_its_successor")]),
+        Bug::LockTtlFromResponse => {
+            (ANY, &[Processes("locks::a_holder_with_late_answers_gives_up_before_its_successor")])
+        }
         Bug::CleanupFailsOnCorruptValue => (ANY, &[Core("a_damaged_value_of_a_locked_row_is_swept")]),
         Bug::EtcdCommitWithoutConflictCheck => {
             (&[Transactions, Watch, Keys, Answer], &[Scenario("etcd::commits_of_replaced_sequencers_come_late")])

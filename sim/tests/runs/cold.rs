@@ -13,8 +13,8 @@ use matrixkv::{
         StoreId,
     },
     wire::{
-        DataReply, DataRequest, Edit, Op, OpResult, RangeOp, Refusal, RefusalCause, Removal, ScanDetail, OrphanedKeysServed,
-        StoreHeartbeatResponse, Ttl, Write,
+        DataReply, DataRequest, Edit, Op, OpResult, OrphanedKeysServed, RangeOp, Refusal, RefusalCause, Removal,
+        ScanDetail, StoreHeartbeatResponse, Ttl, Write,
     },
 };
 use matrixkv_sim::{

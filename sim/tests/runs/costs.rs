@@ -123,7 +123,8 @@ fn with_id(key: Bytes, edit: Edit, id: u64) -> Op {
 }
 
 fn scan(node: &mut Node, range: KeyRange, order: Order, rows_max: u32) -> Vec<Bytes> {
-    let scan = Op::Scan { range, rows_max, bytes_max: u32::MAX, detail: ScanDetail::Values, order, is_verifiable: false };
+    let scan =
+        Op::Scan { range, rows_max, bytes_max: u32::MAX, detail: ScanDetail::Values, order, is_verifiable: false };
     let Some(OpResult::Rows { rows, .. }) = node.ask([scan]).pop() else { panic!("a scan has no rows") };
     rows.into_iter().map(|(key, _)| key).collect()
 }

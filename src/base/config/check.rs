@@ -65,9 +65,11 @@ impl Config {
             warnings.push(ignored("security.trusted-networks", "a node with TLS or insecure admits every address"));
         }
         let host = self.host.as_deref().unwrap_or_default();
-        let is_similar = |peer: &&String| peer.starts_with(&format!("{host}.")) || host.starts_with(&format!("{peer}."));
+        let is_similar =
+            |peer: &&String| peer.starts_with(&format!("{host}.")) || host.starts_with(&format!("{peer}."));
         if let Some(peer) = self.peers.iter().find(is_similar).filter(|_| !self.prophet.prophet_node) {
-            let reason = format!("{host:?} is not among the peers, so this node is a store only; did you mean {peer:?}?");
+            let reason =
+                format!("{host:?} is not among the peers, so this node is a store only; did you mean {peer:?}?");
             warnings.push(Warning::ambiguous(file_name, "host", reason));
         }
         // Do not warn if `peers` is set: a Prophet member then uses the URLs in `external-etcd` to ask the other

@@ -149,7 +149,9 @@ impl ClusterSettings {
     pub fn set(&mut self, key: &str, text: &str) -> Result<(), InvalidValue> {
         let bytes = key.len().max(text.len());
         if bytes > TEXT_BYTES_MAX {
-            return Err(InvalidValue(format!("the key or value has {bytes} bytes, but must have at most {TEXT_BYTES_MAX}")));
+            return Err(InvalidValue(format!(
+                "the key or value has {bytes} bytes, but must have at most {TEXT_BYTES_MAX}"
+            )));
         }
         let mut changed = self.clone();
         let found = changed.fields().into_iter().find(|(path, _)| *path == key || key_info(path).name() == key);
@@ -157,7 +159,9 @@ impl ClusterSettings {
         let info = key_info(path);
         let setting = read(info.kind, text);
         field.set(setting.ok_or_else(|| InvalidValue(format!("{} = {text}: expected {}", info.name(), info.kind)))?);
-        changed.check().map_err(|(key, value, valid)| InvalidValue(format!("{key} would be {value}: expected {valid}")))?;
+        changed
+            .check()
+            .map_err(|(key, value, valid)| InvalidValue(format!("{key} would be {value}: expected {valid}")))?;
         *self = changed;
         Ok(())
     }

@@ -12,8 +12,7 @@ pub(super) fn suggest_key(path: &str) -> Option<&'static str> {
     let typos_max = (name.len() / 4).min(2);
     let sections = KEYS.iter().map(|key| key.section()).filter(|section| !section.is_empty());
     let known = KEYS.iter().map(|key| key.path).chain(sections);
-    let is_near =
-        |known: &str| strsim::osa_distance(name, known) <= typos_max || name.rsplit('-').eq(known.split('-'));
+    let is_near = |known: &str| strsim::osa_distance(name, known) <= typos_max || name.rsplit('-').eq(known.split('-'));
     let near = known.filter(|known| is_near(last_part(known)));
     near.min_by_key(|known| strsim::osa_distance(&path, known))
 }
@@ -26,5 +25,7 @@ fn last_part(path: &str) -> &str {
 pub(super) fn unexpanded_path_hint(path: &Path) -> Option<String> {
     let path = path.to_str().filter(|path| path.starts_with(['~', '$']))?;
     let reason = if Path::new(path).exists() { "since it exists there" } else { "since it cannot be expanded" };
-    Some(format!("{path:?} is treated as relative to the working directory, {reason}; write \"./{path}\" or an absolute path"))
+    Some(format!(
+        "{path:?} is treated as relative to the working directory, {reason}; write \"./{path}\" or an absolute path"
+    ))
 }

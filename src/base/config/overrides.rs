@@ -86,7 +86,9 @@ pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings,
     let mut warnings = Vec::new();
     for key in IDENTITY_KEYS {
         let Some(source) = overriding_source(file, settings, key) else { continue };
-        let value = |settings: &Settings| KeyInfo::find(key).expect("identity key is not declared").kind.write(&settings.get(key));
+        let value = |settings: &Settings| {
+            KeyInfo::find(key).expect("identity key is not declared").kind.write(&settings.get(key))
+        };
         let effect = if file_settings.is_set(key) && file_settings.get(key) != settings.get(key) {
             format!("instead of the file's {}", value(&file_settings))
         } else if is_complete && matches!(key, "host" | "peers") {
@@ -94,7 +96,8 @@ pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings,
         } else {
             continue;
         };
-        let reason = format!("{source} sets {} {effect}; start without {source} if that is not intended", value(settings));
+        let reason =
+            format!("{source} sets {} {effect}; start without {source} if that is not intended", value(settings));
         warnings.push(Warning::Overridden { file: file.into(), key: key.into(), why: reason });
     }
     warnings

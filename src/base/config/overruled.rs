@@ -17,7 +17,8 @@ impl Config {
     /// `settings`.
     pub fn overruled(&self, settings: &ClusterSettings) -> Vec<OverruledSetting> {
         let pairs = self.cluster.values().into_iter().zip(settings.values());
-        let differing = pairs.filter(|((key, ours), (_, theirs))| self.cluster_keys.contains(key.path) && ours != theirs);
+        let differing =
+            pairs.filter(|((key, ours), (_, theirs))| self.cluster_keys.contains(key.path) && ours != theirs);
         let overruled = differing.map(|((key, ours), (_, theirs))| OverruledSetting {
             key: key.name(),
             ours: key.kind.write(&ours),

@@ -196,7 +196,11 @@ mod tests {
         }
         assert_eq!(["1M", "1H30M"].map(parse_duration), [parse_duration("1month"), None]);
         assert!(
-            ["1M", "1h 30 M"].map(parse_user_duration).iter().all(|read| read.as_ref().unwrap_err().0.contains("months"))
+            ["1M", "1h 30 M"].map(parse_user_duration).iter().all(|read| read
+                .as_ref()
+                .unwrap_err()
+                .0
+                .contains("months"))
         );
     }
 

@@ -69,7 +69,9 @@ pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, 
         return Ok(None);
     }
     match suggest_security_variable(name, rest) {
-        Some(suggestion) => Err(ConfigError::UnknownVariable { name: name.escape_debug().to_string(), meant: suggestion }),
+        Some(suggestion) => {
+            Err(ConfigError::UnknownVariable { name: name.escape_debug().to_string(), meant: suggestion })
+        }
         None => Ok(Some(warning(name, rest))),
     }
 }

@@ -51,7 +51,9 @@ impl ReadFault {
     /// Creates an I/O error that carries this fault and the given message.
     pub fn error(self, message: String) -> io::Error {
         match self {
-            ReadFault::WrongBytes => io::Error::new(io::ErrorKind::InvalidData, format!("{message}: {CORRUPTION_SUFFIX}")),
+            ReadFault::WrongBytes => {
+                io::Error::new(io::ErrorKind::InvalidData, format!("{message}: {CORRUPTION_SUFFIX}"))
+            }
             ReadFault::Unreadable => io::Error::other(Unreadable(message)),
         }
     }

@@ -39,7 +39,10 @@ impl ReleasedEncoding for HealthReport {
     fn to_form(&self, fields_follow: bool) -> Self::Form {
         let mut entries = self.unreachable.clone();
         for (note, text) in &self.notes {
-            let (_, topic) = TOPICS.iter().find(|(known, _)| known == note).expect("note has no released encoding; add it as a tagged field");
+            let (_, topic) = TOPICS
+                .iter()
+                .find(|(known, _)| known == note)
+                .expect("note has no released encoding; add it as a tagged field");
             entries
                 .push(((*topic).into(), if *note == HealthNote::ProtectedMode { PROTECTED_MODE } else { text }.into()));
         }
@@ -49,7 +52,9 @@ impl ReleasedEncoding for HealthReport {
         (self.name.clone(), self.node, self.runs_prophet, self.store.clone(), entries, self.certificate_expires_in)
     }
 
-    fn from_form((name, node, runs_prophet, store, mut entries, certificate_expires_in): Self::Form) -> Option<(Self, bool)> {
+    fn from_form(
+        (name, node, runs_prophet, store, mut entries, certificate_expires_in): Self::Form,
+    ) -> Option<(Self, bool)> {
         let fields_follow = entries.pop_if(|(last, _)| last == FIELDS_FOLLOW).is_some();
         let mut health_report =
             HealthReport { name, node, runs_prophet, store, certificate_expires_in, ..HealthReport::blank() };

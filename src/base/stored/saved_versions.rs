@@ -52,7 +52,9 @@ impl From<SavedVersions> for Form {
         let (incarnation, batch) = match refusal {
             None => return data_dirs,
             Some(SavedRefusal::StaleCopy(incarnation)) => (incarnation, 0),
-            Some(SavedRefusal::StoreRemoved(notified)) => (Incarnation::NONE, notified.map_or(0, |notified| notified.0)),
+            Some(SavedRefusal::StoreRemoved(notified)) => {
+                (Incarnation::NONE, notified.map_or(0, |notified| notified.0))
+            }
         };
         data_dirs.insert(REFUSAL, DataDirVersion { incarnation, batch });
         data_dirs

@@ -75,7 +75,8 @@ impl User {
     /// other fields inserted at their recorded positions.
     fn released_grants(&self) -> Vec<Grant> {
         let position_of = |nth: usize| self.marker_positions.get(nth).copied().unwrap_or(usize::MAX);
-        let mut markers: Vec<_> = self.marker_grants().enumerate().map(|(nth, marker)| (position_of(nth), marker)).collect();
+        let mut markers: Vec<_> =
+            self.marker_grants().enumerate().map(|(nth, marker)| (position_of(nth), marker)).collect();
         markers.sort_by_key(|(position, _)| *position);
         let mut grants = self.grants.clone();
         for (position, marker) in markers {

@@ -50,7 +50,8 @@ impl<W> RangeIndex<W> {
     pub fn remove(&mut self, range: &KeyRange, number: u64) {
         let stem = stem(range);
         let watched_ranges = self.by_stem.get_mut(stem).expect("watcher is not in the index");
-        let index = watched_ranges.iter().position(|watched| watched.range == *range).expect("watcher is not in the index");
+        let index =
+            watched_ranges.iter().position(|watched| watched.range == *range).expect("watcher is not in the index");
         watched_ranges[index].watchers.remove(&number);
         if watched_ranges[index].watchers.is_empty() {
             watched_ranges.swap_remove(index);
@@ -68,7 +69,8 @@ impl<W> RangeIndex<W> {
         let prefixes =
             self.stem_lengths.range(..=start.len()).filter_map(|(length, _)| self.by_stem.get(&start[..*length]));
         let end = if end.is_empty() { Unbounded } else { Excluded(&end[..]) };
-        let inside = self.by_stem.range::<[u8], _>((Excluded(&start[..]), end)).map(|(_, watched_ranges)| watched_ranges);
+        let inside =
+            self.by_stem.range::<[u8], _>((Excluded(&start[..]), end)).map(|(_, watched_ranges)| watched_ranges);
         prefixes.chain(inside).flatten().filter(|watched| watched.range.overlaps(range))
     }
 

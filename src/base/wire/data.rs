@@ -106,7 +106,14 @@ impl TimedValue {
 impl Op {
     /// Creates an ascending scan of keys and values.
     pub fn scan(range: KeyRange, rows_max: u32, bytes_max: u32) -> Op {
-        Op::Scan { range, rows_max, bytes_max, detail: ScanDetail::Values, order: Order::Ascending, is_verifiable: false }
+        Op::Scan {
+            range,
+            rows_max,
+            bytes_max,
+            detail: ScanDetail::Values,
+            order: Order::Ascending,
+            is_verifiable: false,
+        }
     }
 
     /// Creates a read that returns only the key's value.

@@ -15,8 +15,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
-    ConditionResult, DataReply, Edit, Exported, Found, PinnedViewId, Op, OpResult, RangeOp, RangeReply, Read, ReadDetail,
-    Refusal, ScanDetail, Sequence, Ttl, TxnOp, TxnReply, When, Write, WriteDetail, WriteId, Written, encode,
+    ConditionResult, DataReply, Edit, Exported, Found, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read,
+    ReadDetail, Refusal, ScanDetail, Sequence, Ttl, TxnOp, TxnReply, When, Write, WriteDetail, WriteId, Written,
+    encode,
 };
 use crate::types::{ClusterVersion, KeyRange, Order};
 
@@ -414,7 +415,9 @@ impl ReplyForm<'_> {
             ReplyForm::Counted(keys, next) => OpResult::Counted { keys, next: next.into_owned() },
             ReplyForm::Exported(page) => exported(page, None, None),
             ReplyForm::ExportedWithTtls(page, ttls) => exported(page, Some(ttls.into_owned()), None),
-            ReplyForm::ExportedWithTtlsAndTime(page, ttls, stamp) => exported(page, Some(ttls.into_owned()), Some(stamp)),
+            ReplyForm::ExportedWithTtlsAndTime(page, ttls, stamp) => {
+                exported(page, Some(ttls.into_owned()), Some(stamp))
+            }
             ReplyForm::Txn(result) => OpResult::Txn(result.into_owned()),
             ReplyForm::TxnWithTime(result, unix_time) => {
                 let mut result = result.into_owned();

@@ -43,7 +43,7 @@ mod write_id;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use activity::{Activity, SplitOrMergeCommand, HotKey};
+pub use activity::{Activity, HotKey, SplitOrMergeCommand};
 pub use cluster_knowledge::{ClusterKnowledge, Inventory, Policy};
 pub(crate) use codec::strip_version;
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
@@ -53,7 +53,7 @@ pub use consistent_snapshot::{
     ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
     ConsistentSnapshotStep, InvalidSnapshotId, ShardViewRevision, ShardViewTime, SharedSnapshot,
 };
-pub use data::{DataReply, DataRequest, Exported, PinnedViewId, Op, OpResult, ScanDetail, TimedValue};
+pub use data::{DataReply, DataRequest, Exported, Op, OpResult, PinnedViewId, ScanDetail, TimedValue};
 pub use disk::{DiskReply, DiskReport, DiskRequest, Fullness, LockPage, RepairState, ReplicaHashes, Verification};
 pub use edit::{Edit, parse_integer};
 pub use forward::{Forward, Forwarded};
@@ -68,9 +68,9 @@ pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
 pub use op_error::OpError;
 pub use program::{Change, KEYS_MAX, KeyUse, LARGE_KEYS_MAX, Program, ProgramResult, Slot, Step, StepResult, Test};
 pub use prophet::{
-    AdminRequest, Decision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorInfo, OperatorOutcome,
-    ProphetRefusal, ProphetReply, ProphetRequest, Recovery, OrphanedKeysServed, ShardHeartbeat, OperatorCommand, ShardStep,
-    StoreHeartbeat, StoreHeartbeatResponse,
+    AdminRequest, Decision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorCommand, OperatorInfo,
+    OperatorOutcome, OrphanedKeysServed, ProphetRefusal, ProphetReply, ProphetRequest, Recovery, ShardHeartbeat,
+    ShardStep, StoreHeartbeat, StoreHeartbeatResponse,
 };
 pub use range::{FrozenShard, RangeOp, RangeReply};
 pub use refusal::{BusyKey, Refusal, RefusalCause, StaleNumber};

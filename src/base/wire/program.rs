@@ -353,7 +353,8 @@ mod tests {
         let a = Some(Found { value: "1".into(), version: 3, millis_left: Some(5) });
         let mut slots =
             [("a", a), ("b", None)].map(|(key, found)| Slot { key: key.into(), found, next_version: 9, change: None });
-        let result = Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(&mut slots, 2 << 20)?;
+        let result =
+            Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(&mut slots, 2 << 20)?;
         Ok((result, slots.into_iter().filter_map(|slot| Some((slot.key, slot.change?))).collect()))
     }
 

@@ -12,7 +12,7 @@ use crate::{
 };
 
 use super::{
-    Activity, SplitOrMergeCommand, ClusterKnowledge, Health, HotKey, MemberInfo, Policy, ProphetHealthView, Removal,
+    Activity, ClusterKnowledge, Health, HotKey, MemberInfo, Policy, ProphetHealthView, Removal, SplitOrMergeCommand,
     StoreInfo,
 };
 

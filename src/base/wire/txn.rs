@@ -230,7 +230,8 @@ impl TxnOp {
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let locked = if let TxnOp::Commit(.., locked) = self { &locked[..] } else { &[] };
         let program_keys = self.program().into_iter().flat_map(Program::referenced_keys);
-        let program_keys = program_keys.filter(move |key| locked.binary_search_by_key(key, |(locked, _)| locked).is_err());
+        let program_keys =
+            program_keys.filter(move |key| locked.binary_search_by_key(key, |(locked, _)| locked).is_err());
         (0..).map_while(|index| self.listed_key(index)).chain(program_keys)
     }
 
@@ -239,7 +240,8 @@ impl TxnOp {
         let values = match self {
             TxnOp::Run(program, _) | TxnOp::RunSteps(program) => return program.bytes(),
             TxnOp::Commit(_, program, locked) => {
-                return program.bytes() + locked.iter().map(|(key, observed)| key.len() + observed.bytes()).sum::<usize>();
+                return program.bytes()
+                    + locked.iter().map(|(key, observed)| key.len() + observed.bytes()).sum::<usize>();
             }
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
                 keys.iter().filter_map(|(_, effect)| effect.as_ref()).map(Effect::bytes).sum()

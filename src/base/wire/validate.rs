@@ -9,9 +9,9 @@ use bytes::Bytes;
 
 use super::{
     Activity, Body, ClusterKnowledge, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply, Forward, Forwarded,
-    JoinReply, KEYS_MAX, LARGE_KEYS_MAX, LeaderlessReplica, MemberInfo, Op, Poll, PollOutcome, ProphetReply,
-    ProphetRequest, RaftMessage, RangeOp, Removal, Request, Response, RestoreQueryReply, ShardHeartbeat, OperatorCommand,
-    ShardStep, StoreInfo, StoreHeartbeatResponse, TxnOp,
+    JoinReply, KEYS_MAX, LARGE_KEYS_MAX, LeaderlessReplica, MemberInfo, Op, OperatorCommand, Poll, PollOutcome,
+    ProphetReply, ProphetRequest, RaftMessage, RangeOp, Removal, Request, Response, RestoreQueryReply, ShardHeartbeat,
+    ShardStep, StoreHeartbeatResponse, StoreInfo, TxnOp,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
@@ -28,7 +28,9 @@ impl Body {
         match self {
             Body::Raft(message) => is_valid_raft_message(message),
             Body::RaftBatch(messages) => messages.iter().all(is_valid_raft_message),
-            Body::MemberRaft { from, message } => from.as_deref().is_none_or(is_valid_member_with_id) && is_valid_raft_message(message),
+            Body::MemberRaft { from, message } => {
+                from.as_deref().is_none_or(is_valid_member_with_id) && is_valid_raft_message(message)
+            }
             Body::MemberAnnouncement { from, .. } => is_valid_member_with_id(from),
             Body::SnapshotChunk(chunk) => is_valid_raft_message(&chunk.head),
             Body::Removed(removal) => is_valid_removal(removal),
@@ -40,7 +42,9 @@ impl Body {
             Body::AliveAt { unix_millis, .. } => *unix_millis < 1 << 60,
             Body::Request { request, .. } => match request {
                 Request::Data(request) => is_valid_data_request(request),
-                Request::Prophet(request) | Request::RelayedProphet { request, .. } => is_valid_prophet_request(request),
+                Request::Prophet(request) | Request::RelayedProphet { request, .. } => {
+                    is_valid_prophet_request(request)
+                }
                 Request::Forward(request) => is_valid_forward(request),
                 Request::Join(request) => is_valid_member(&request.member),
                 Request::Restore(query) => is_valid_store(&query.from),
@@ -79,18 +83,25 @@ impl Body {
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(is_valid_route),
-                Response::Disk(DiskReply::OrphanedRanges(orphaned_ranges)) => are_valid_leaderless_replicas(orphaned_ranges),
+                Response::Disk(DiskReply::OrphanedRanges(orphaned_ranges)) => {
+                    are_valid_leaderless_replicas(orphaned_ranges)
+                }
                 Response::Data(_) | Response::Disk(_) | Response::Top(..) | Response::Etcd(_) => true,
-                Response::Telemetry(_) | Response::HasPolicyVersion(_) | Response::Stalled | Response::ShardLoad(..) => true,
+                Response::Telemetry(_)
+                | Response::HasPolicyVersion(_)
+                | Response::Stalled
+                | Response::ShardLoad(..) => true,
                 Response::WallClock(..) => true,
                 Response::Restore(reply) => is_valid_restore_reply(reply),
                 Response::Prophet(reply) => is_valid_prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id, .. }) => is_assigned_id(id.0),
-                Response::Join(_) | Response::DataDirVersion(_) | Response::GivenUp | Response::KnowsWatchTokenIssuer(_) => true,
-                Response::HealthReport(health_report) => health_report
-                    .store
-                    .iter()
-                    .all(|store| store.led_shards.iter().all(is_valid_shard_heartbeat) && store.leaderless.iter().all(is_valid_shard)),
+                Response::Join(_)
+                | Response::DataDirVersion(_)
+                | Response::GivenUp
+                | Response::KnowsWatchTokenIssuer(_) => true,
+                Response::HealthReport(health_report) => health_report.store.iter().all(|store| {
+                    store.led_shards.iter().all(is_valid_shard_heartbeat) && store.leaderless.iter().all(is_valid_shard)
+                }),
                 Response::Pong | Response::NotForwarded | Response::NoResponse | Response::Traffic(_) => true,
                 Response::ScanCursor(_)
                 | Response::IsTxnActive(_)
@@ -103,8 +114,12 @@ impl Body {
                     is_valid_range(&polled.range)
                         && !matches!(&polled.outcome, PollOutcome::Elsewhere(Some(route)) if !is_valid_route(route))
                 }),
-                Response::Inventory(found) => found.replicas.iter().all(is_valid_shard) && is_valid_knowledge(&found.knowledge),
-                Response::Routes { routes, stores } => routes.iter().all(is_valid_route) && stores.iter().all(is_valid_store),
+                Response::Inventory(found) => {
+                    found.replicas.iter().all(is_valid_shard) && is_valid_knowledge(&found.knowledge)
+                }
+                Response::Routes { routes, stores } => {
+                    routes.iter().all(is_valid_route) && stores.iter().all(is_valid_store)
+                }
             },
         }
     }
@@ -195,7 +210,11 @@ fn is_valid_txn_op(op: &TxnOp) -> bool {
 fn is_valid_shard(Shard { id, range, epoch, peers }: &Shard) -> bool {
     let (replicas, stores): (BTreeSet<_>, BTreeSet<_>) = peers.iter().map(|peer| (peer.replica, peer.store)).unzip();
     let are_peers_distinct = !peers.is_empty() && replicas.len() == peers.len() && stores.len() == peers.len();
-    are_peers_distinct && peers.iter().all(|peer| is_assigned_id(peer.replica.0)) && is_assigned_id(id.0) && is_valid_range(range) && is_valid_epoch(*epoch)
+    are_peers_distinct
+        && peers.iter().all(|peer| is_assigned_id(peer.replica.0))
+        && is_assigned_id(id.0)
+        && is_valid_range(range)
+        && is_valid_epoch(*epoch)
 }
 
 fn is_valid_route(route: &ShardRoute) -> bool {
@@ -206,7 +225,10 @@ fn is_valid_route(route: &ShardRoute) -> bool {
 fn is_valid_raft_message(message: &RaftMessage) -> bool {
     let RaftMessage { shard, from, to, epoch, range, .. } = message;
     let has_replica_ids = is_assigned_id(from.replica.0) && is_assigned_id(to.replica.0);
-    has_replica_ids && is_plausible_number(shard.0) && is_valid_epoch(*epoch) && range.as_ref().is_none_or(is_valid_range)
+    has_replica_ids
+        && is_plausible_number(shard.0)
+        && is_valid_epoch(*epoch)
+        && range.as_ref().is_none_or(is_valid_range)
 }
 
 fn is_valid_removal(Removal { shard, replica, epoch }: &Removal) -> bool {
@@ -223,7 +245,8 @@ fn is_valid_store(store: &StoreInfo) -> bool {
     let texts = [&store.name, &store.raft_address, &store.client_address];
     let texts = texts.into_iter().chain(labels.iter().flat_map(|(name, value)| [name, value]));
     let texts = texts.chain(if let super::EtcdPort::At(url) = &store.etcd_port { Some(url) } else { None });
-    [id.0, *capacity, *available, *shard_count, *leader_count].into_iter().all(is_plausible_number) && are_within_text_limit(texts)
+    [id.0, *capacity, *available, *shard_count, *leader_count].into_iter().all(is_plausible_number)
+        && are_within_text_limit(texts)
 }
 
 fn is_valid_member(member: &MemberInfo) -> bool {
@@ -264,7 +287,9 @@ fn is_valid_restore_reply(reply: &RestoreQueryReply) -> bool {
                 && is_valid_knowledge(&report.knowledge)
                 && is_plausible_number(report.last_id)
         }
-        RestoreQueryReply::Decided(_, plan) => is_valid_member_with_id(&plan.survivor) && is_valid_knowledge(&plan.knowledge),
+        RestoreQueryReply::Decided(_, plan) => {
+            is_valid_member_with_id(&plan.survivor) && is_valid_knowledge(&plan.knowledge)
+        }
     }
 }
 
@@ -282,16 +307,24 @@ fn is_valid_store_orders(orders: &StoreHeartbeatResponse) -> bool {
 fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
     match request {
         ProphetRequest::Register(info) => is_valid_store(info),
-        ProphetRequest::StoreHeartbeat(heartbeat) => is_valid_store(&heartbeat.info) && are_valid_leaderless_replicas(&heartbeat.leaderless),
+        ProphetRequest::StoreHeartbeat(heartbeat) => {
+            is_valid_store(&heartbeat.info) && are_valid_leaderless_replicas(&heartbeat.leaderless)
+        }
         ProphetRequest::StoreHeartbeatWithOrphans(heartbeat, orphaned_ranges) => {
-            is_valid_store(&heartbeat.info) && are_valid_leaderless_replicas(&heartbeat.leaderless) && are_valid_leaderless_replicas(orphaned_ranges)
+            is_valid_store(&heartbeat.info)
+                && are_valid_leaderless_replicas(&heartbeat.leaderless)
+                && are_valid_leaderless_replicas(orphaned_ranges)
         }
         ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(is_valid_shard_heartbeat),
         ProphetRequest::CatchUpAndContinueAlone { knowledge, .. } => is_valid_knowledge(knowledge),
-        ProphetRequest::SlowStores(Some(condition)) => condition.delays.iter().all(|delay| is_plausible_number(delay.as_secs())),
+        ProphetRequest::SlowStores(Some(condition)) => {
+            condition.delays.iter().all(|delay| is_plausible_number(delay.as_secs()))
+        }
         ProphetRequest::Activity(activity) => {
             let Activity { requests, samples, idle_shards, .. } = &**activity;
-            is_plausible_number(*requests) && samples.len() <= Activity::SAMPLES_MAX && idle_shards.len() <= Activity::IDLE_MAX
+            is_plausible_number(*requests)
+                && samples.len() <= Activity::SAMPLES_MAX
+                && idle_shards.len() <= Activity::IDLE_MAX
         }
         _ => true,
     }
@@ -304,12 +337,16 @@ fn is_valid_prophet_reply(reply: &ProphetReply) -> bool {
             is_valid_store_orders(orders) && served.iter().all(|keys| is_valid_range(&keys.range))
         }
         ProphetReply::Cluster { routes, stores, members, .. } => {
-            routes.iter().all(is_valid_route) && stores.iter().all(is_valid_store) && members.iter().all(is_valid_member)
+            routes.iter().all(is_valid_route)
+                && stores.iter().all(is_valid_store)
+                && members.iter().all(is_valid_member)
         }
         ProphetReply::Shards { orders, .. } => orders.iter().all(is_valid_shard_order),
         ProphetReply::Knowledge(knowledge) => is_valid_knowledge(knowledge),
         ProphetReply::Removed(removals) => removals.iter().all(is_valid_removal),
-        ProphetReply::SplitIds { shard, replicas } => is_assigned_id(shard.0) && replicas.iter().all(|replica| is_assigned_id(replica.0)),
+        ProphetReply::SplitIds { shard, replicas } => {
+            is_assigned_id(shard.0) && replicas.iter().all(|replica| is_assigned_id(replica.0))
+        }
         _ => true,
     }
 }

@@ -89,12 +89,7 @@ pub(super) async fn run(nodes: &mut [Node], dir: &Path, stats: &Mutex<ChaosStats
 }
 
 /// Repeatedly kills a random node, restarts it, and waits until all shards are fully replicated.
-async fn kill_and_restart(
-    mut rng: Rng,
-    nodes: &mut [Node],
-    dir: &Path,
-    stats: &Mutex<ChaosStats>,
-) -> Result<()> {
+async fn kill_and_restart(mut rng: Rng, nodes: &mut [Node], dir: &Path, stats: &Mutex<ChaosStats>) -> Result<()> {
     let began = Instant::now();
     let print_line = |what: String| println!("{:>5} s  {what:<30} {}", began.elapsed().as_secs(), lock(stats));
     loop {

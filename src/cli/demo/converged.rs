@@ -15,12 +15,7 @@ pub(super) async fn check_ready(env: &Platform, address: &str) -> Result<()> {
 
 /// Succeeds if the node at `address` sees `replicas` voters in every shard and `members` voters in Prophet. `/ready` is
 /// not enough, because the first node is ready while it holds the only replica.
-pub(super) async fn check_fault_tolerant(
-    env: &Platform,
-    address: &str,
-    replicas: usize,
-    members: usize,
-) -> Result<()> {
+pub(super) async fn check_fault_tolerant(env: &Platform, address: &str, replicas: usize, members: usize) -> Result<()> {
     let shards: Shards = get_json(env, address, "/shards").await?;
     let shards = shards.all();
     ensure!(!shards.is_empty(), "no shard is known yet");

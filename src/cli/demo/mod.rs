@@ -120,7 +120,8 @@ impl Node {
         let config = dir.join(format!("node{number}.toml"));
         fs::write(&config, config_text(dir, number, etcd_port)).with_context(|| config.display().to_string())?;
         let log = dir.join(format!("node{number}.log"));
-        let log = fs::File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
+        let log =
+            fs::File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
         let program = std::env::current_exe().context("this program's own path")?;
         let address = format!("127.0.0.1:{}", HTTP_PORT + number);
         let arguments =
@@ -221,7 +222,11 @@ async fn wait_until_ready(nodes: &mut [Node], dir: &Path) -> Result<()> {
             waiting = converged::check_fault_tolerant(&env, &nodes[0].address(), REPLICAS, members).await.err();
         }
         let Some(reason) = waiting else { return Ok(()) };
-        ensure!(began.elapsed() <= START_TIMEOUT, "not all nodes are ready after {START_TIMEOUT:?}: {reason:#}; logs are in {}", dir.display());
+        ensure!(
+            began.elapsed() <= START_TIMEOUT,
+            "not all nodes are ready after {START_TIMEOUT:?}: {reason:#}; logs are in {}",
+            dir.display()
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -59,10 +59,7 @@ pub async fn secure_ports(config: &mut Config) -> Result<PortSecurity> {
     // Do not trust the container's network in Kubernetes, where it is shared by all pods regardless of their owner.
     let is_in_container = super::is_in_image() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_none();
     if is_exposed && !is_in_container && security.trusted_networks.is_empty() {
-        bail!(
-            "this node has no credentials, and its {} is not a loopback address. {CREDENTIALS_HINT}",
-            exposed[0]
-        );
+        bail!("this node has no credentials, and its {} is not a loopback address. {CREDENTIALS_HINT}", exposed[0]);
     }
     let callers = TrustedCallers::new(security.trusted_networks.clone(), is_in_container);
     if is_exposed {
@@ -99,9 +96,7 @@ async fn check_peers(config: &Config, callers: &TrustedCallers) -> Result<()> {
         if let Some(address) = addresses.first()
             && !addresses.iter().any(|ip| callers.admits(ip.to_canonical(), true))
         {
-            bail!(
-                "this node has no credentials, and would refuse the node {peer} at {address}. {CREDENTIALS_HINT}"
-            );
+            bail!("this node has no credentials, and would refuse the node {peer} at {address}. {CREDENTIALS_HINT}");
         }
     }
     Ok(())

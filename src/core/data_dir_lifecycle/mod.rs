@@ -337,7 +337,10 @@ impl DataDirLifecycle {
                 | DataDirState::Restarting
                 | DataDirState::Leaving(AbandonCause::EngineFailed { .. } | AbandonCause::Unreadable, _)
         );
-        assert!(!has_failed && self.state != DataDirState::Abandoned, "only the first read error since startup may be reported");
+        assert!(
+            !has_failed && self.state != DataDirState::Abandoned,
+            "only the first read error since startup may be reported"
+        );
         // Without other replicas, abandoning the files would lose the data, so the administrator must decide.
         if !local.has_peers {
             return Action::Exit(Exit::DiskError(message));
@@ -356,10 +359,7 @@ impl DataDirLifecycle {
         let runs = self.marker.as_ref().expect("the corruption marker was just saved").failed_runs();
         planted!(TreatReadErrorAsCorruption, let fault = ReadFault::WrongBytes);
         if fault == ReadFault::Unreadable && runs < PERSISTENT_ERROR_COUNT {
-            log::error!(
-                error = self.error_message,
-                "failed to read a data file; this node starts again to reread it"
-            );
+            log::error!(error = self.error_message, "failed to read a data file; this node starts again to reread it");
             self.state = DataDirState::Restarting;
             // Wait longer if the error has occurred before, to give it more time to clear.
             return Action::Sleep(POLL_INTERVAL * (runs as u32 - 1));
@@ -423,7 +423,8 @@ impl DataDirLifecycle {
 
     fn on_marker_cleared(&mut self, local: &DataDirStatus) -> Action {
         if self.marker.take().is_some_and(|marker| marker.needs_witnesses()) {
-            let reason = "the data files are healthy again, and witness replicas need a restart to resume applying entries";
+            let reason =
+                "the data files are healthy again, and witness replicas need a restart to resume applying entries";
             return Action::Exit(Exit::Restart(reason.into()));
         }
         self.trust_files(local)
@@ -465,7 +466,8 @@ impl DataDirLifecycle {
             // get here, the one that polls the cluster last sees the other's announcement and backs off. A node whose
             // files do not open announces nothing, but the others count it as down.
             (RedundancyCheckPhase::Verifying, Event::Verified(Ok(stores))) => {
-                (self.state, self.verified_stores) = (DataDirState::Leaving(cause, RedundancyCheckPhase::Confirming), stores);
+                (self.state, self.verified_stores) =
+                    (DataDirState::Leaving(cause, RedundancyCheckPhase::Confirming), stores);
                 return Action::Survey;
             }
             (RedundancyCheckPhase::Verifying, Event::Verified(Err(reason))) => reason,
@@ -481,13 +483,7 @@ impl DataDirLifecycle {
     }
 
     /// Keeps the files for now, because `reason` stopped the attempt to abandon them in `phase`.
-    fn keep_files(
-        &mut self,
-        now: Instant,
-        cause: AbandonCause,
-        phase: RedundancyCheckPhase,
-        reason: String,
-    ) -> Action {
+    fn keep_files(&mut self, now: Instant, cause: AbandonCause, phase: RedundancyCheckPhase, reason: String) -> Action {
         match cause {
             AbandonCause::Unreadable => {
                 log::error!(reason, "this node keeps the files that it cannot read, since the cluster may need them");

@@ -60,7 +60,9 @@ impl UnquarantineEvidence {
         let (name, _) = self.peer_responses.iter().find(|(_, response)| match *response {
             PeerResponse::Unreachable | PeerResponse::Pending => true,
             PeerResponse::Stopped => false,
-            PeerResponse::LastVersion(version) => version.is_some_and(|version| !contains_version(&self.versions, version)),
+            PeerResponse::LastVersion(version) => {
+                version.is_some_and(|version| !contains_version(&self.versions, version))
+            }
         })?;
         Some(format!("{name} does not confirm that these files have all writes: they may be an old copy"))
     }

@@ -35,8 +35,9 @@ impl BlockingMode {
     #[inline]
     pub(super) fn for_table(table: Table) -> BlockingMode {
         match (table, BLOCKING_MODE.get()) {
-            (Table::Data | Table::Stage | Table::Headers, mode)
-            | (Table::Log, mode @ BlockingMode::NonBlocking) => mode,
+            (Table::Data | Table::Stage | Table::Headers, mode) | (Table::Log, mode @ BlockingMode::NonBlocking) => {
+                mode
+            }
             _ => BlockingMode::Blocking,
         }
     }

@@ -128,8 +128,9 @@ impl Gaps {
     /// Evicts the least recently reported gaps (ranges of deleted keys) until at most [`GAPS_MAX`] remain.
     fn evict_oldest(&mut self) {
         while self.known.len() > GAPS_MAX.get() {
-            let oldest =
-                (0..self.known.len()).min_by_key(|index| self.known[*index].last_report).expect("the list of gaps is not empty");
+            let oldest = (0..self.known.len())
+                .min_by_key(|index| self.known[*index].last_report)
+                .expect("the list of gaps is not empty");
             Arc::make_mut(&mut self.known).remove(oldest);
         }
     }
@@ -246,8 +247,9 @@ impl<'a> GapFinder<'a> {
             Order::Descending => {
                 let hollow_end = KeyRange::of_key(&self.first_hollow_key).end;
                 let skipped = gaps.overlapping(&hollow_end, &self.scan_position).next_back();
-                let within =
-                    |gap: &KeyRange| if self.scan_position.is_empty() { &gap.end } else { (&gap.end).min(&self.scan_position) }.clone();
+                let within = |gap: &KeyRange| {
+                    if self.scan_position.is_empty() { &gap.end } else { (&gap.end).min(&self.scan_position) }.clone()
+                };
                 KeyRange { start: self.last_hollow_key.clone(), end: skipped.map_or(hollow_end, within) }
             }
         };

@@ -44,7 +44,9 @@ impl DiskHealth {
     /// Returns whether a page cache miss occurred recently, that is, within the last [`PREFETCHES_AFTER_MISS`] calls of
     /// this method.
     pub fn take_recent_miss(&self) -> bool {
-        self.miss_countdown.try_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1)).is_ok()
+        self.miss_countdown
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1))
+            .is_ok()
     }
 
     /// Fails with the first disk error, if there was one.

@@ -379,7 +379,8 @@ impl Fencing {
         if contains_version(&self.local.versions, remembered) {
             return false;
         }
-        let is_disowned = FenceReason::StaleCopy(remembered.incarnation).disown_threshold() <= self.local.disown_incarnation;
+        let is_disowned =
+            FenceReason::StaleCopy(remembered.incarnation).disown_threshold() <= self.local.disown_incarnation;
         if is_disowned {
             log::warn!(incarnation = %remembered.incarnation, "a peer takes this data directory for an old copy; continuing because disown-incarnation is set");
         }

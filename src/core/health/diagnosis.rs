@@ -57,7 +57,8 @@ impl Diagnosis {
     /// look unhealthy to a poll that catches it in the middle of a leader transfer, a split or a merge.
     pub fn stores_to_repoll(&self) -> Vec<StoreInfo> {
         let has_report = |store: &StoreId| self.poll.store_report(*store).is_some();
-        let may_be_transient = |observed: &ObservedShard| !observed.has_leader || observed.unhealthy_stores.iter().any(has_report);
+        let may_be_transient =
+            |observed: &ObservedShard| !observed.has_leader || observed.unhealthy_stores.iter().any(has_report);
         let stores = self.poll.stores.values().map(|(info, _)| info).filter(|info| has_report(&info.id));
         if self.shards.values().any(may_be_transient) { stores.cloned().collect() } else { Vec::new() }
     }
@@ -68,7 +69,8 @@ impl Diagnosis {
     pub fn merge_repoll(&mut self, responses: impl IntoIterator<Item = (StoreInfo, PollResponse)>) {
         self.poll.stores.extend(responses.into_iter().map(|(info, response)| (info.id, (info, response))));
         let is_healthy = |observed: &ObservedShard| observed.has_leader && observed.unhealthy_stores.is_empty();
-        let unhealthy = self.shards.values().filter(|observed| !is_healthy(observed)).map(|observed| observed.shard.range.clone());
+        let unhealthy =
+            self.shards.values().filter(|observed| !is_healthy(observed)).map(|observed| observed.shard.range.clone());
         let healthy = KeyRange::all().subtract(unhealthy.collect());
         // Use binary search: the healthy ranges are sorted, and there may be as many as there are shards.
         let was_healthy = |range: &KeyRange| {
@@ -179,7 +181,11 @@ impl Diagnosis {
 
     /// Returns the shards that have no leader or no quorum.
     pub fn unavailable_shards(&self) -> BTreeSet<ShardId> {
-        self.shards.values().filter(|observed| observed.unavailable_reason().is_some()).map(|observed| observed.shard.id).collect()
+        self.shards
+            .values()
+            .filter(|observed| observed.unavailable_reason().is_some())
+            .map(|observed| observed.shard.id)
+            .collect()
     }
 
     /// Returns the reason why `shard` is unavailable, or `None` if it is available or unknown.
@@ -221,7 +227,10 @@ impl Diagnosis {
 
     /// Returns an error with the cause if Prophet's leader did not respond. The diagnosis may then be missing shards.
     pub fn require_prophet(&self) -> Result<(), Rejection> {
-        self.poll.prophet_error.as_ref().map_or(Ok(()), |reason| Err(Rejection(format!("Prophet does not answer: {reason}"))))
+        self.poll
+            .prophet_error
+            .as_ref()
+            .map_or(Ok(()), |reason| Err(Rejection(format!("Prophet does not answer: {reason}"))))
     }
 
     /// Whether `ctl recover` has ever recreated a shard that had lost its quorum.
@@ -247,7 +256,8 @@ impl Diagnosis {
             return None;
         }
         let mut blockers = Vec::new();
-        let dependent_shards = self.shards.values().filter(|observed| !observed.survives_without(&own_stores, &self.poll));
+        let dependent_shards =
+            self.shards.values().filter(|observed| !observed.survives_without(&own_stores, &self.poll));
         let dependent_shards: Vec<_> = dependent_shards.map(|observed| observed.shard.id.to_string()).collect();
         if !dependent_shards.is_empty() {
             blockers.push(format!(
@@ -255,7 +265,8 @@ impl Diagnosis {
                 format_list(&dependent_shards)
             ));
         }
-        let degraded_shards = self.shards.values().filter(|observed| observed.may_need_for_replacement_voter(&own_stores, &self.poll));
+        let degraded_shards =
+            self.shards.values().filter(|observed| observed.may_need_for_replacement_voter(&own_stores, &self.poll));
         let degraded_shards: Vec<_> = degraded_shards.map(|observed| observed.shard.id.to_string()).collect();
         if dependent_shards.is_empty() && !degraded_shards.is_empty() {
             blockers.push(format!(
@@ -273,7 +284,9 @@ impl Diagnosis {
         let remaining = self.poll.max_reachable_votes(&others.collect::<Vec<_>>(), false);
         let member_count = self.poll.members.len();
         if is_member && 2 * remaining <= member_count {
-            blockers.push(format!("without {name}, Prophet has {remaining} of its {member_count} members, and needs most of them"));
+            blockers.push(format!(
+                "without {name}, Prophet has {remaining} of its {member_count} members, and needs most of them"
+            ));
         }
         // A node that is shutting down still responds, so the quorum checks above count it as available. List its
         // shutdown as a separate reason not to stop another node.

@@ -80,8 +80,12 @@ impl HealthPoll {
 
 /// Reports a store's corrupt values that another replica may still be able to repair.
 fn corrupt_values_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
-    let repairable: Vec<_> =
-        disk.keys.iter().filter(|(_, repair_state)| *repair_state < RepairState::Lost).map(|(key, _)| &key[..]).collect();
+    let repairable: Vec<_> = disk
+        .keys
+        .iter()
+        .filter(|(_, repair_state)| *repair_state < RepairState::Lost)
+        .map(|(key, _)| &key[..])
+        .collect();
     (!repairable.is_empty()).then(|| {
         let what =
             format!("{name} has {} damaged values, such as those of {}", disk.corrupt_values, format_keys(repairable));
@@ -92,11 +96,8 @@ fn corrupt_values_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
 }
 
 fn corrupt_file_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
-    let blocker_text = disk
-        .quarantine_blocker
-        .as_ref()
-        .map(|blocker| format!("; it keeps it for now: {blocker}"))
-        .unwrap_or_default();
+    let blocker_text =
+        disk.quarantine_blocker.as_ref().map(|blocker| format!("; it keeps it for now: {blocker}")).unwrap_or_default();
     let what = format!("{name} has a damaged file: {}{blocker_text}", disk.corrupt_file.as_ref()?);
     let under_way = "it reads the file again, and rewrites it if it can. Otherwise it sets its files aside and is \
                      refilled, once the other nodes have verified a majority without it";

@@ -200,7 +200,8 @@ impl ObservedCluster {
             self.under_replicated_problem(),
         ];
         let shards = shards.into_iter().flatten();
-        let members = self.members.iter().filter_map(|(name, responsiveness)| self.member_problem(name, *responsiveness));
+        let members =
+            self.members.iter().filter_map(|(name, responsiveness)| self.member_problem(name, *responsiveness));
         let stores = self.stores.values().flat_map(|store| {
             [
                 self.unresponsive_store_problem(store, connection_errors.get(&store.info.id)),
@@ -384,7 +385,9 @@ impl ObservedCluster {
             ProphetLeaderStatus::Active { blocked: Some((shard, reason)), .. } => {
                 format!("Prophet cannot repair {shard}: {reason}")
             }
-            ProphetLeaderStatus::Active { .. } if !missing_stores.is_empty() && missing_stores.iter().all(is_responsive) => {
+            ProphetLeaderStatus::Active { .. }
+                if !missing_stores.is_empty() && missing_stores.iter().all(is_responsive) =>
+            {
                 "they catch up with their leaders, if they hear them".into()
             }
             ProphetLeaderStatus::Active { .. } if usable < wanted => "too few stores are in use for new ones".into(),
@@ -486,7 +489,8 @@ impl ObservedCluster {
         if matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) {
             return None;
         }
-        let responsive = self.members.iter().filter(|(_, responsiveness)| *responsiveness == Responsiveness::Responsive).count();
+        let responsive =
+            self.members.iter().filter(|(_, responsiveness)| *responsiveness == Responsiveness::Responsive).count();
         let all = self.members.len();
         let needed = self.members.len() / 2 + 1;
         if responsive < needed {

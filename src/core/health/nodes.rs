@@ -76,16 +76,20 @@ impl HealthPoll {
         // Skip a node that has returned with a new data directory. Its failed connections are expected, because each
         // other node rejects it until a heartbeat response from Prophet lists the new store.
         let has_new_data_dir = |name: &String| self.stores.values().filter(|(info, _)| info.name == *name).count() > 1;
-        let unreached = stores.chain(members).filter(|(name, _)| !has_new_data_dir(name)).filter_map(|(name, address)| {
-            let (failed_callers, reason) = failed_callers.get(address.as_str())?;
-            let what = format!("{} cannot reach {name} at {address}: {reason}", format_list(&Vec::from_iter(failed_callers)));
-            let remedy = if nodes.iter().any(|node| node.new_data_dirs.contains(address)) {
-                "its old folder is lost, or was set aside as damaged; if this lasts, see docs/disasters.md"
-            } else {
-                NETWORK_HELP
-            };
-            Some(problem(ProblemCode::LinkBroken, Severity::Risk, what, remedy))
-        });
+        let unreached =
+            stores.chain(members).filter(|(name, _)| !has_new_data_dir(name)).filter_map(|(name, address)| {
+                let (failed_callers, reason) = failed_callers.get(address.as_str())?;
+                let what = format!(
+                    "{} cannot reach {name} at {address}: {reason}",
+                    format_list(&Vec::from_iter(failed_callers))
+                );
+                let remedy = if nodes.iter().any(|node| node.new_data_dirs.contains(address)) {
+                    "its old folder is lost, or was set aside as damaged; if this lasts, see docs/disasters.md"
+                } else {
+                    NETWORK_HELP
+                };
+                Some(problem(ProblemCode::LinkBroken, Severity::Risk, what, remedy))
+            });
         unreached.collect()
     }
 
@@ -97,7 +101,8 @@ impl HealthPoll {
         let latest = LazyCell::new(|| self.shards());
         let broken_links = self.store_reports().filter_map(move |health_report| {
             let shares = |other| {
-                let has_voter = |observed: &ObservedShard, store| observed.shard.voters().any(|peer| peer.store == store);
+                let has_voter =
+                    |observed: &ObservedShard, store| observed.shard.voters().any(|peer| peer.store == store);
                 let has_both = |observed| has_voter(observed, health_report.id) && has_voter(observed, other);
                 shards.values().chain(latest.values()).any(has_both)
             };
@@ -185,11 +190,12 @@ impl HealthPoll {
 }
 
 fn certificate_problem(HealthReport { name, certificate_expires_in, .. }: &HealthReport) -> Option<Problem> {
-    let (severity, expiry_text) = match certificate_expires_in.filter(|remaining| *remaining < CERTIFICATE_WARNING)?.as_secs() {
-        0 => (Severity::Risk, "has expired".to_owned()),
-        remaining @ ..172_800 => (Severity::Notice, format!("expires in {} minutes", remaining / 60)),
-        remaining => (Severity::Notice, format!("expires in {} days", remaining / 86_400)),
-    };
+    let (severity, expiry_text) =
+        match certificate_expires_in.filter(|remaining| *remaining < CERTIFICATE_WARNING)?.as_secs() {
+            0 => (Severity::Risk, "has expired".to_owned()),
+            remaining @ ..172_800 => (Severity::Notice, format!("expires in {} minutes", remaining / 60)),
+            remaining => (Severity::Notice, format!("expires in {} days", remaining / 86_400)),
+        };
     Some(problem(
         ProblemCode::Certificate,
         severity,

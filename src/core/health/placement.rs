@@ -49,7 +49,8 @@ impl HealthPoll {
     fn unmatched_leader_settings(&self, settings: &ClusterSettings) -> Vec<Problem> {
         let is_known = |name: &&String| self.stores.values().any(|(info, _)| info.name == **name);
         let unknown = settings.avoid_leaders.iter().filter(|name| !is_known(name));
-        let mut messages: Vec<_> = unknown.map(|name| format!("avoid-leaders names {name:?}, which is no node")).collect();
+        let mut messages: Vec<_> =
+            unknown.map(|name| format!("avoid-leaders names {name:?}, which is no node")).collect();
         if !settings.prefer_leaders.is_empty()
             && !self.up_stores().any(|info| settings.is_preferred_for_leaders(&info.labels))
         {
@@ -89,11 +90,13 @@ impl HealthPoll {
         }
         let majority_in = |observed: &ObservedShard| {
             let domains: Vec<_> = observed.shard.voters().map(|peer| domain(peer.store)).collect();
-            let has_most = |one: &Option<&str>| 2 * domains.iter().filter(|other| *other == one).count() >= domains.len();
+            let has_most =
+                |one: &Option<&str>| 2 * domains.iter().filter(|other| *other == one).count() >= domains.len();
             domains.iter().copied().find(has_most).flatten().filter(|_| domains.len() >= super::REDUNDANT_VOTERS_MIN)
         };
         let majority_domains: Vec<_> = shards.values().filter_map(majority_in).collect();
-        let domains: Vec<_> = BTreeSet::from_iter(&majority_domains).into_iter().map(|domain| format!("{domain:?}")).collect();
+        let domains: Vec<_> =
+            BTreeSet::from_iter(&majority_domains).into_iter().map(|domain| format!("{domain:?}")).collect();
         let count = majority_domains.len();
         let all = shards.len();
         (count > 0).then(|| {

@@ -79,7 +79,8 @@ impl HealthPoll {
             *known = if rank(known) < rank(heartbeat) { heartbeat } else { known };
         }
         let neighbours = self.store_reports().flat_map(|health_report| &health_report.neighbours);
-        let reachable_stores: BTreeSet<StoreId> = neighbours.filter(|(_, is_heard)| *is_heard).map(|(store, _)| *store).collect();
+        let reachable_stores: BTreeSet<StoreId> =
+            neighbours.filter(|(_, is_heard)| *is_heard).map(|(store, _)| *store).collect();
         let newest = self.newest_descriptors(leaders.values().map(|heartbeat| &heartbeat.route.shard));
         let observed = newest.into_values().map(|shard| {
             let leader = leaders.get(&shard.id).copied().filter(|heartbeat| heartbeat.route.shard.epoch == shard.epoch);
@@ -268,7 +269,8 @@ mod tests {
     #[test]
     fn degraded_shard_needs_the_store_of_its_replacement_voter() {
         let mut poll = empty_poll();
-        let needs_a_fourth = |observed: ObservedShard, poll: &HealthPoll| observed.may_need_for_replacement_voter(&[StoreId(4)], poll);
+        let needs_a_fourth =
+            |observed: ObservedShard, poll: &HealthPoll| observed.may_need_for_replacement_voter(&[StoreId(4)], poll);
         assert!(needs_a_fourth(observed_shard(&[1], &[4]), &poll));
         assert!(!needs_a_fourth(observed_shard(&[1], &[]), &poll), "a silent store gets no replica");
         poll.stores.insert(StoreId(4), (store(3, Responsiveness::Responsive).info, PollResponse::NoReport));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     types::{Instant, KeyRange, ShardId, StoreId},
-    wire::{Activity, SplitOrMergeCommand, HotKey},
+    wire::{Activity, HotKey, SplitOrMergeCommand},
 };
 
 /// Maximum number of hot keys in one response.
@@ -106,6 +106,8 @@ impl MergeTracker {
     /// Whether a shard that was dropped as merged, and that overlaps `range`, has sent a heartbeat since `since`. Such
     /// a shard still has its rows, and is trying to merge them into its neighbour.
     pub fn has_merged_shard_reported_in(&self, range: &KeyRange, since: Instant) -> bool {
-        self.merged_but_reporting.values().any(|(dropped_range, heard_at)| *heard_at >= since && dropped_range.overlaps(range))
+        self.merged_but_reporting
+            .values()
+            .any(|(dropped_range, heard_at)| *heard_at >= since && dropped_range.overlaps(range))
     }
 }

@@ -21,7 +21,9 @@ impl Prophet {
     pub(super) fn record_member_addresses(&mut self, current: MemberInfo) {
         let known = self.meta().and_then(|meta| meta.member(current.id)).cloned();
         self.address_cache.remove(&current.id);
-        if known.as_ref().is_some_and(|known| known.node != current.node || known.clone().with_addresses_of(&current) == *known)
+        if known
+            .as_ref()
+            .is_some_and(|known| known.node != current.node || known.clone().with_addresses_of(&current) == *known)
         {
             return;
         }

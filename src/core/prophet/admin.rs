@@ -205,7 +205,11 @@ impl Prophet {
     fn transfer_leader(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, Rejection> {
         self.known_store_state(store)?;
         let heartbeat = self.last_heartbeat(shard)?;
-        let peer = heartbeat.route.shard.peer_on(store).ok_or_else(|| Rejection(format!("{shard} has no replica on {store}")))?;
+        let peer = heartbeat
+            .route
+            .shard
+            .peer_on(store)
+            .ok_or_else(|| Rejection(format!("{shard} has no replica on {store}")))?;
         if peer.role != PeerRole::Voter {
             return Err(Rejection(format!("the replica of {shard} on {store} is a learner and cannot lead")));
         }
@@ -260,14 +264,18 @@ impl Prophet {
     fn check_drain(&self, store: StoreId) -> Result<(), Rejection> {
         match self.known_store_state(store)? {
             StoreState::Draining => return Ok(()),
-            state @ (StoreState::Lost | StoreState::Removed) => return Err(Rejection(format!("{store} is {}", state.name()))),
+            state @ (StoreState::Lost | StoreState::Removed) => {
+                return Err(Rejection(format!("{store} is {}", state.name())));
+            }
             StoreState::Up | StoreState::Down => {}
         }
         let cluster = self.scheduling_view().ok_or("Prophet has no metadata yet")?;
         let remaining = cluster.usable_stores().filter(|other| *other != store).count();
         let wanted = cluster.settings.max_replicas;
         if remaining < wanted {
-            return Err(Rejection(format!("{remaining} stores would be left in use, and each shard wants {wanted} replicas")));
+            return Err(Rejection(format!(
+                "{remaining} stores would be left in use, and each shard wants {wanted} replicas"
+            )));
         }
         Ok(())
     }

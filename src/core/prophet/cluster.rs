@@ -255,7 +255,8 @@ impl Cluster<'_> {
     /// there is none. Also fails if a store with better isolation is only temporarily busy, so that the shard waits for
     /// it.
     pub fn select_store(&self, shard: &Shard, leaving: Option<ReplicaId>) -> Result<StoreId, Rejection> {
-        let remaining_stores = || shard.peers.iter().filter(|peer| Some(peer.replica) != leaving).map(|peer| peer.store);
+        let remaining_stores =
+            || shard.peers.iter().filter(|peer| Some(peer.replica) != leaving).map(|peer| peer.store);
         let mut eligible = Vec::new();
         let mut blocked = BTreeMap::new();
         for store in self.stores.keys().copied() {
@@ -278,9 +279,12 @@ impl Cluster<'_> {
                 join_reasons(&blocked.into_values().collect())
             )));
         };
-        let is_awaited = |store| self.isolation(store, remaining_stores()) > isolation && self.is_temporarily_busy(shard, store);
+        let is_awaited =
+            |store| self.isolation(store, remaining_stores()) > isolation && self.is_temporarily_busy(shard, store);
         match blocked.into_iter().find(|(store, _)| is_awaited(*store)) {
-            Some((store, reason)) => Err(Rejection(format!("it waits for {store}, which keeps its replicas further apart: {reason}"))),
+            Some((store, reason)) => {
+                Err(Rejection(format!("it waits for {store}, which keeps its replicas further apart: {reason}")))
+            }
             None => Ok(best),
         }
     }

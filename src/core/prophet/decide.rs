@@ -12,12 +12,11 @@ use super::{
     scheduler,
 };
 use crate::{
-    Rejection,
-    log, planted,
+    Rejection, log, planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{DecisionKind, Peer, PeerRole, ReplicaId, ShardId, StoreId, TraceEvent},
-    wire::{OperatorOutcome, OperatorCommand, ShardStep, StoreInfo, StoreState},
+    wire::{OperatorCommand, OperatorOutcome, ShardStep, StoreInfo, StoreState},
 };
 
 /// Fraction of stores and shards from which a new leader needs a heartbeat before it schedules anything.
@@ -180,8 +179,12 @@ impl Prophet {
     /// Starts an operator from `draft`. Fails if the shard has not reported, no replica id is available, or the draft
     /// has no steps.
     pub(super) fn start_operator(&mut self, shard: ShardId, draft: OperatorDraft) -> Result<(), Rejection> {
-        let heartbeat =
-            self.leader.view().shards.get(&shard).ok_or_else(|| Rejection(format!("{shard} has sent no heartbeat yet")))?;
+        let heartbeat = self
+            .leader
+            .view()
+            .shards
+            .get(&shard)
+            .ok_or_else(|| Rejection(format!("{shard} has sent no heartbeat yet")))?;
         let known = heartbeat.route.shard.clone();
         let size = heartbeat.size;
         let reason = draft.reason.clone();

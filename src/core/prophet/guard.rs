@@ -9,11 +9,10 @@
 
 use super::{Prophet, cluster::Cluster};
 use crate::{
-    Rejection,
-    planted,
+    Rejection, planted,
     raft::keeps_live_majority,
     types::{KeyRange, Peer, PeerRole, Shard, StoreId},
-    wire::{ShardHeartbeat, OperatorCommand, ShardStep, StoreState},
+    wire::{OperatorCommand, ShardHeartbeat, ShardStep, StoreState},
 };
 
 /// The health of a replica according to store and shard heartbeats, ordered from best to worst.
@@ -103,7 +102,9 @@ impl Prophet {
         // Require a live leader for every shard, since only its heartbeats prove where the replicas are. The metadata
         // may lack a voter after a recovery of Prophet, or if an older build wrote it.
         if let Some(Shard { id, .. }) = meta.shards().values().find(|shard| !self.has_live_leader(shard)) {
-            return Err(Rejection(format!("{id} has no leader that Prophet knows of, and may have a replica on {store}")));
+            return Err(Rejection(format!(
+                "{id} has no leader that Prophet knows of, and may have a replica on {store}"
+            )));
         }
         match meta.stores().get(&store).and_then(|info| meta.member_of(info.node)) {
             Some(member) if !self.group.has_live_quorum_without(member.id) => Err(Rejection(format!(

@@ -17,7 +17,10 @@ impl Prophet {
         assert!(ids.end <= meta.next_id(), "reserved ids {ids:?} exceed the id counter {}", meta.next_id());
         let shard = meta.shards().last_key_value().map_or(0, |(shard, _)| shard.0);
         let store = meta.stores().last_key_value().map_or(0, |(store, _)| store.0);
-        assert!(ids.is_empty() || ids.start > shard.max(store), "reserved ids {ids:?} are not above the last shard id {shard} and store id {store}");
+        assert!(
+            ids.is_empty() || ids.start > shard.max(store),
+            "reserved ids {ids:?} are not above the last shard id {shard} and store id {store}"
+        );
         self.leader.view().assert_invariants();
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     config::Config,
-    raft::{LogDivergence, GroupConfig},
+    raft::{GroupConfig, LogDivergence},
     types::{ClusterId, NodeToken, ReplicaId, TraceEvent},
     wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, ProphetRequest, RaftMessage},
 };

@@ -14,7 +14,7 @@ use super::{Prophet, activity::SplitCandidate, checker::OperatorDraft, operator:
 use crate::{
     probe::probe,
     types::{ShardId, StoreId},
-    wire::{Activity, SplitOrMergeCommand, HotKey},
+    wire::{Activity, HotKey, SplitOrMergeCommand},
 };
 
 /// Number of consecutive heartbeat intervals that a shard must exceed `split-load` before it is split.
@@ -61,10 +61,7 @@ impl Prophet {
         for order in view.traffic.pending_splits.extract_if(.., is_led).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet orders a split by load");
             let rate = self.leader.view().traffic.busy_rates.get(&order.shard).copied().unwrap_or_default();
-            self.record_decision(format!(
-                "{} is split by load: it receives {rate:.0} requests a second",
-                order.shard
-            ));
+            self.record_decision(format!("{} is split by load: it receives {rate:.0} requests a second", order.shard));
             self.leader.view_mut().traffic.split_candidates.remove(&order.shard);
             orders.push(order);
         }
@@ -122,7 +119,11 @@ impl Prophet {
                     // The load has shifted, so drop the candidate. The next round chooses a new split key.
                     continue;
                 }
-                traffic.pending_splits.push(SplitOrMergeCommand { shard, version, split_key: Some(candidate.key.clone()) });
+                traffic.pending_splits.push(SplitOrMergeCommand {
+                    shard,
+                    version,
+                    split_key: Some(candidate.key.clone()),
+                });
             }
             traffic.split_candidates.insert(shard, candidate);
         }

@@ -12,8 +12,7 @@ use super::{
     meta::{Command, build_too_old_error},
 };
 use crate::{
-    Rejection,
-    planted,
+    Rejection, planted,
     types::ReplicaId,
     wire::{JoinReply, JoinRequest, MemberInfo},
 };

@@ -10,12 +10,11 @@ use std::time::Duration;
 
 use super::{Command, PendingRequest, Prophet, cluster::Cluster};
 use crate::{
-    Rejection,
-    planted,
+    Rejection, planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{DecisionKind, PeerRole, Shard, ShardId, StoreId},
-    wire::{SplitOrMergeCommand, LeaderlessReplica, ProphetReply, ShardHeartbeat},
+    wire::{LeaderlessReplica, ProphetReply, ShardHeartbeat, SplitOrMergeCommand},
 };
 
 /// Maximum number of shards involved in merges at the same time.
@@ -55,7 +54,11 @@ impl Prophet {
         if meta.dropped_start_key(shard.id).is_some() {
             let now = self.now;
             let retention = self.warmup_timeout() * 10;
-            self.leader.view_mut().merges.merged_but_reporting.retain(|_, (_, heard_at)| now.since(*heard_at) < retention);
+            self.leader
+                .view_mut()
+                .merges
+                .merged_but_reporting
+                .retain(|_, (_, heard_at)| now.since(*heard_at) < retention);
             self.leader.view_mut().merges.merged_but_reporting.insert(shard.id, (shard.range.clone(), now));
             return true;
         }
@@ -133,7 +136,8 @@ impl Prophet {
             let heartbeat =
                 self.leader.view().shards.get(&known.id).filter(|heartbeat| heartbeat.route.shard.epoch == known.epoch);
             let heartbeat = heartbeat.ok_or_else(|| Rejection(format!("{} has not reported yet", known.id)))?;
-            merge_blocker(&cluster, heartbeat).map_or(Ok(heartbeat), |reason| Err(Rejection(format!("{}: {reason}", known.id))))
+            merge_blocker(&cluster, heartbeat)
+                .map_or(Ok(heartbeat), |reason| Err(Rejection(format!("{}: {reason}", known.id))))
         });
         Ok((left?, right?))
     }

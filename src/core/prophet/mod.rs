@@ -507,7 +507,9 @@ impl Prophet {
         if self.survivor.is_some() {
             return None;
         }
-        self.exit_reason.or(self.exit_reason_of(self.group.replica())).or(self.group.fork().map(MemberExit::LogDiverged))
+        self.exit_reason
+            .or(self.exit_reason_of(self.group.replica()))
+            .or(self.group.fork().map(MemberExit::LogDiverged))
     }
 
     /// Returns the status that the node publishes to its other tasks.

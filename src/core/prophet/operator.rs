@@ -17,7 +17,7 @@ use super::by_store::ShardsByStore;
 use crate::{
     probe::probe,
     types::{Instant, Peer, PeerRole, ShardId, StoreId, TraceEvent},
-    wire::{OperatorInfo, OperatorOutcome, ShardHeartbeat, OperatorCommand, ShardStep},
+    wire::{OperatorCommand, OperatorInfo, OperatorOutcome, ShardHeartbeat, ShardStep},
 };
 
 /// Maximum number of finished operators kept for display.
@@ -216,7 +216,10 @@ impl Operators {
 
     /// Returns the shards for which an operator has yet to remove the replica on `store`.
     pub fn outgoing_shards(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
-        self.shards_with_remaining_step(store, move |step| matches!(step, ShardStep::Remove(peer) if peer.store == store))
+        self.shards_with_remaining_step(
+            store,
+            move |step| matches!(step, ShardStep::Remove(peer) if peer.store == store),
+        )
     }
 
     fn shards_with_remaining_step(
@@ -264,8 +267,12 @@ impl Operators {
         let is_done = outcome == OperatorOutcome::Done;
         probe!(Membership, !is_done && operator.steps_done > 0, "an operator is cancelled between two of its steps");
         self.end_events.push(TraceEvent::OperatorEnded { kind: operator.kind.name(), is_done });
-        let outcome_text = reason.map_or_else(|| outcome.text().into(), |reason| format!("{}: {reason}", outcome.text()));
-        self.recent.push_front((OperatorInfo { outcome: outcome_text, end: Some(outcome), ..operator.describe(shard, 0) }, now));
+        let outcome_text =
+            reason.map_or_else(|| outcome.text().into(), |reason| format!("{}: {reason}", outcome.text()));
+        self.recent.push_front((
+            OperatorInfo { outcome: outcome_text, end: Some(outcome), ..operator.describe(shard, 0) },
+            now,
+        ));
         self.recent.truncate(RECENT_OPERATORS_MAX);
     }
 
@@ -285,7 +292,8 @@ impl Operators {
             None if now.since(operator.step_started_at) > operator.step_timeout(catch_up) => Some("not done in time"),
             None => None,
         };
-        let expired = self.running.iter().filter_map(|(shard, operator)| Some((*shard, cancel_reason(*shard, operator)?)));
+        let expired =
+            self.running.iter().filter_map(|(shard, operator)| Some((*shard, cancel_reason(*shard, operator)?)));
         for (shard, reason) in expired.collect::<Vec<_>>() {
             self.cancel(shard, reason, now);
         }

@@ -71,7 +71,9 @@ impl Prophet {
         let reason = format!("removing {} from Prophet: it has returned with a new data directory", known.name);
         probe!(Membership, "a new data folder takes the place of a member of Prophet");
         let removed = self.propose_removal(None, known.clone(), reason);
-        JoinReply::RetryLater(removed.map_or_else(|reason| reason.0, |()| "the old member with this name is being removed".into()))
+        JoinReply::RetryLater(
+            removed.map_or_else(|reason| reason.0, |()| "the old member with this name is being removed".into()),
+        )
     }
 
     /// Handles a notice from another member that `replica` was removed. A leader ignores the notice, because a member
@@ -120,7 +122,9 @@ impl Prophet {
                 self.notify_removed(member.peer_address, member.id);
                 ProphetReply::Accepted
             }
-            Outcome::Applied(_) => ProphetReply::Refused(format!("{} is not a member of Prophet, or is its only voter", member.name)),
+            Outcome::Applied(_) => {
+                ProphetReply::Refused(format!("{} is not a member of Prophet, or is its only voter", member.name))
+            }
             Outcome::Refused(reason) => ProphetReply::RetryLater(reason.to_string()),
             Outcome::Unknown => ProphetReply::Unknown("Prophet's leadership changed meanwhile".into()),
         }

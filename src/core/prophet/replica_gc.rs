@@ -16,7 +16,7 @@ use crate::{
     planted,
     probe::probe,
     types::{Epoch, Instant, KeyRange, NodeToken, ReplicaId, Shard, StoreId},
-    wire::{LeaderlessReplica, MembershipQuery, Removal, OrphanedKeysServed},
+    wire::{LeaderlessReplica, MembershipQuery, OrphanedKeysServed, Removal},
 };
 
 impl Prophet {

@@ -10,8 +10,8 @@ use crate::{
     probe::probe,
     types::{ClusterVersion, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
-        Decision, LeaderlessReplica, ProphetReply, ProphetRequest, ShardHeartbeat, OperatorCommand, StoreHeartbeat,
-        StoreInfo, StoreHeartbeatResponse, StoreState,
+        Decision, LeaderlessReplica, OperatorCommand, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat,
+        StoreHeartbeatResponse, StoreInfo, StoreState,
     },
 };
 
@@ -85,7 +85,9 @@ impl Prophet {
             }
             ProphetRequest::Explain(shard) => match self.explain(shard) {
                 Ok(lines) => ProphetReply::Explained(lines),
-                Err(reason) => self.unreported_reason(shard).map_or(ProphetReply::Refused(reason.0), ProphetReply::RetryLater),
+                Err(reason) => {
+                    self.unreported_reason(shard).map_or(ProphetReply::Refused(reason.0), ProphetReply::RetryLater)
+                }
             },
             ProphetRequest::PutUser(user) => return self.put_user(ticket, user),
             ProphetRequest::RemoveUser(name) => return self.remove_user(ticket, name),
@@ -134,7 +136,11 @@ impl Prophet {
 
     /// Proposes `command` and returns `None`. If raft rejects the proposal, returns a response that tells the sender to
     /// retry.
-    pub(super) fn propose_or_reply_retry(&mut self, request: PendingRequest, command: &Command) -> Option<ProphetReply> {
+    pub(super) fn propose_or_reply_retry(
+        &mut self,
+        request: PendingRequest,
+        command: &Command,
+    ) -> Option<ProphetReply> {
         let is_accepted = self.propose(request, command);
         (!is_accepted).then(|| ProphetReply::RetryLater("Prophet cannot accept proposals right now".into()))
     }
@@ -143,7 +149,9 @@ impl Prophet {
     fn register(&mut self, ticket: Ticket, node: NodeToken, info: StoreInfo) -> Option<ProphetReply> {
         let meta = self.meta().expect("a leader that serves requests has metadata");
         if info.node != node {
-            return Some(ProphetReply::Refused("the store's data directory differs from that of the connection".into()));
+            return Some(ProphetReply::Refused(
+                "the store's data directory differs from that of the connection".into(),
+            ));
         }
         if let Some(known) = meta.store_of(node) {
             let cluster = meta.cluster();
@@ -161,7 +169,11 @@ impl Prophet {
             probe!(Prophet, "a new store registers at the address of an old one");
             // A duplicate address is not an error: the node at this address lost its data directory, and is returning
             // as a new store.
-            log::warn!(old = known.full_name(), address = known.raft_address, "a new store is registering at the address of an existing store");
+            log::warn!(
+                old = known.full_name(),
+                address = known.raft_address,
+                "a new store is registering at the address of an existing store"
+            );
         }
         if meta.stores().values().filter(|store| !store.state.is_gone()).count() >= STORES_MAX {
             return Some(ProphetReply::Refused(format!("the cluster has {STORES_MAX} stores, which is the maximum")));
@@ -193,7 +205,10 @@ impl Prophet {
         match self.registered_store(node, &heartbeat.info) {
             Some(known) => Some(self.accept_store_heartbeat(known, heartbeat, orphaned_ranges)),
             None => {
-                planted!(RejectStoreWithoutQuorum, return Some(self.handle_unknown_store(node, heartbeat, orphaned_ranges)));
+                planted!(
+                    RejectStoreWithoutQuorum,
+                    return Some(self.handle_unknown_store(node, heartbeat, orphaned_ranges))
+                );
                 let is_accepted =
                     self.confirm_leadership(PendingRequest::UnknownStore(ticket, node, heartbeat, orphaned_ranges));
                 (!is_accepted).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
@@ -270,7 +285,8 @@ impl Prophet {
             // replaced without delay.
             self.next_patrol = self.now;
         }
-        self.leader.view_mut().stores.get_mut(&id).expect("the heartbeat was recorded above").orphaned_ranges = orphaned_ranges;
+        self.leader.view_mut().stores.get_mut(&id).expect("the heartbeat was recorded above").orphaned_ranges =
+            orphaned_ranges;
         if has_changed {
             self.propose(PendingRequest::Internal, &Command::PutStores(vec![info]));
         }
@@ -282,8 +298,16 @@ impl Prophet {
         // Cap the version at the node's build, so that a node that was rolled back can still open its data directory.
         let data_dir_version = self.data_dir_version().min(build);
         let settings = self.settings();
-        let orders =
-            StoreHeartbeatResponse { stores, members, create, recover, lost_quorum_shards, version, data_dir_version, settings };
+        let orders = StoreHeartbeatResponse {
+            stores,
+            members,
+            create,
+            recover,
+            lost_quorum_shards,
+            version,
+            data_dir_version,
+            settings,
+        };
         if served.is_empty() { ProphetReply::Store(orders) } else { ProphetReply::StoreWithServedKeys(orders, served) }
     }
 

@@ -153,14 +153,17 @@ impl SlowStoreDetector {
             Some((_, (delay, _))) if !is_avoided(*store) => *delay,
             _ => Duration::ZERO,
         };
-        let is_due =
-            |suspect: &Suspect| suspect.slow_since.is_none() && now.since(suspect.first_exceeded_at) >= SUSPICION_PERIOD;
+        let is_due = |suspect: &Suspect| {
+            suspect.slow_since.is_none() && now.since(suspect.first_exceeded_at) >= SUSPICION_PERIOD
+        };
         let due = self.suspects.iter().filter(|(_, suspect)| is_due(suspect));
         let Some(worst) = due.map(|(store, _)| *store).max_by_key(leader_latency) else { return changes };
         let slow = self.slow_stores(now);
         if 2 * (slow.len() + 1) >= stores.len() {
             let mildest = slow.iter().map(|slow| slow.store).min_by_key(leader_latency);
-            let Some(mildest) = mildest.filter(|mildest| leader_latency(mildest) * DISPLACING_FACTOR < leader_latency(&worst)) else {
+            let Some(mildest) =
+                mildest.filter(|mildest| leader_latency(mildest) * DISPLACING_FACTOR < leader_latency(&worst))
+            else {
                 return changes;
             };
             // The mildest store loses its slow mark to the worst one. If it is still over the latency limit, keep it as
@@ -195,13 +198,18 @@ fn median(delays: impl Iterator<Item = Duration>) -> Duration {
 mod tests {
     use super::*;
 
-    use LeaderPreference::{Avoided, SetByPreferLeaders, Neutral};
+    use LeaderPreference::{Avoided, Neutral, SetByPreferLeaders};
 
     /// A test store: its leader preference, sync latency in ms, and round-trip time in ms.
     type Store = (LeaderPreference, u64, u64);
 
     /// Simulates `seconds` seconds of reports from `stores`, and returns the ids of the stores marked slow at the end.
-    fn simulate_reports(detector: &mut SlowStoreDetector, now: &mut Instant, stores: &[Store], seconds: u32) -> Vec<u64> {
+    fn simulate_reports(
+        detector: &mut SlowStoreDetector,
+        now: &mut Instant,
+        stores: &[Store],
+        seconds: u32,
+    ) -> Vec<u64> {
         let placed: Vec<_> = (0..).map(StoreId).zip(stores.iter().map(|(preference, ..)| *preference)).collect();
         for _ in 0..seconds {
             *now = *now + Duration::from_secs(1);
@@ -216,7 +224,12 @@ mod tests {
 
     /// Simulates reports from stores with the given sync latencies in ms and no network latency. Returns the slow
     /// stores.
-    fn simulate_sync_latencies(detector: &mut SlowStoreDetector, now: &mut Instant, syncs: &[u64], seconds: u32) -> Vec<u64> {
+    fn simulate_sync_latencies(
+        detector: &mut SlowStoreDetector,
+        now: &mut Instant,
+        syncs: &[u64],
+        seconds: u32,
+    ) -> Vec<u64> {
         simulate_reports(detector, now, &Vec::from_iter(syncs.iter().map(|sync| (Neutral, *sync, 0))), seconds)
     }
 
@@ -230,7 +243,10 @@ mod tests {
         assert!(slow(&[FAST, FAST, (Avoided, 1, 300)]).is_empty());
         assert!(slow(&[FAST, FAST, (SetByPreferLeaders, 1, 30)]).is_empty());
         assert_eq!(slow(&[FAST, FAST, (SetByPreferLeaders, 1, 300)]), [2]);
-        assert!(slow(&[(Neutral, 1, 30), (Avoided, 1, 1), (Avoided, 1, 1)]).is_empty(), "the avoided stores share a remote site");
+        assert!(
+            slow(&[(Neutral, 1, 30), (Avoided, 1, 1), (Avoided, 1, 1)]).is_empty(),
+            "the avoided stores share a remote site"
+        );
         assert!(slow(&[(Neutral, 1, 30), (Neutral, 0, 0), (Avoided, 1, 30)]).is_empty(), "the near peer is down");
         assert_eq!(slow(&[FAST, FAST, (Avoided, 200, 30)]), [2], "its disk still counts");
     }

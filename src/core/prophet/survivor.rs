@@ -125,7 +125,9 @@ impl Prophet {
         let is_lost = |member: &MemberInfo| lost.contains(&member.name) && newest.is_none_or(|id| member.id <= id);
         let has_quorum = 2 * voters().filter(|member| !is_lost(member)).count() > voters().count();
         if has_quorum || !members.iter().any(|member| member.id == self.group.replica()) {
-            return Some(ProphetReply::RetryLater("this member knows of a surviving quorum, or has no metadata".into()));
+            return Some(ProphetReply::RetryLater(
+                "this member knows of a surviving quorum, or has no metadata".into(),
+            ));
         }
         self.group.leave_and_commit_all();
         self.survivor = Some(SoleMemberRecovery::Recovering(ticket, knowledge));

@@ -187,7 +187,8 @@ impl ClusterView {
     /// Whether the store has reported that its replica of the shard is quarantined.
     pub fn is_quarantined(&self, shard: ShardId, peer: &Peer) -> bool {
         let report = self.stores.get(&peer.store).filter(|report| !report.quarantined.is_empty());
-        let is_listed = |replica| report.is_some_and(|report| report.quarantined.binary_search(&(shard, replica)).is_ok());
+        let is_listed =
+            |replica| report.is_some_and(|report| report.quarantined.binary_search(&(shard, replica)).is_ok());
         is_listed(peer.replica) || is_listed(ReplicaId::NONE)
     }
 
@@ -318,8 +319,11 @@ impl ClusterView {
     /// Returns the time since the store's last heartbeat. Without one, counts from the store's registration or this
     /// leader's election, whichever is later.
     pub fn time_since_heartbeat(&self, store: StoreId, now: Instant) -> Duration {
-        let report =
-            self.stores.get(&store).map(|report| report.received_at).or_else(|| self.registered_at.get(&store).copied());
+        let report = self
+            .stores
+            .get(&store)
+            .map(|report| report.received_at)
+            .or_else(|| self.registered_at.get(&store).copied());
         now.since(report.map_or(self.leader_since, |at| at.max(self.leader_since)))
     }
 

@@ -200,7 +200,11 @@ impl Log {
     /// Appends entries, and removes the conflicting suffix that they overwrite.
     pub fn append(&mut self, entries: Vec<Entry>, batch: &mut Batch) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
-        assert!(first > self.truncated && first <= self.last() + 1, "{}: appended entries leave a gap in the log", self.shard);
+        assert!(
+            first > self.truncated && first <= self.last() + 1,
+            "{}: appended entries leave a gap in the log",
+            self.shard
+        );
         assert!(
             first > self.hard_state.commit || self.matches_committed_terms(&entries),
             "{}: append conflicts with a committed entry",

@@ -29,7 +29,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 pub(crate) use group::PrefetchOutcome;
 pub(crate) use group::keeps_live_majority;
-pub use group::{LogDivergence, Group, GroupReady, Outgoing, SnapshotVerdict, Status, TimestampedEntry};
+pub use group::{Group, GroupReady, LogDivergence, Outgoing, SnapshotVerdict, Status, TimestampedEntry};
 pub use log::unapplied_commands;
 pub use row::ApplyState;
 pub(crate) use windows::{SEND_WINDOW_MIN, SendWindows};

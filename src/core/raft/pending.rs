@@ -115,7 +115,12 @@ impl Reads {
     pub fn start_direct_round(&mut self, start_tick: u64) -> u64 {
         self.round_counter += 1;
         let tokens = std::mem::take(&mut self.queued);
-        self.direct_rounds.push(DirectRound { number: self.round_counter, start_tick, tokens, confirmed_by: SmallVec::new() });
+        self.direct_rounds.push(DirectRound {
+            number: self.round_counter,
+            start_tick,
+            tokens,
+            confirmed_by: SmallVec::new(),
+        });
         self.round_counter
     }
 
@@ -190,7 +195,11 @@ impl Reads {
         let (words, rest) = context.as_chunks::<8>();
         let words: Vec<_> = words.iter().map(|word| u64::from_be_bytes(*word)).collect();
         match words[..] {
-            [round_replica, round_incarnation, _, at] if rest.is_empty() && (round_replica, round_incarnation) == (replica, incarnation) => Some(Instant(at)),
+            [round_replica, round_incarnation, _, at]
+                if rest.is_empty() && (round_replica, round_incarnation) == (replica, incarnation) =>
+            {
+                Some(Instant(at))
+            }
             _ => None,
         }
     }

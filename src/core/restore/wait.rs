@@ -171,7 +171,9 @@ impl RestoreWait {
         let participants = self.participants();
         let members = participants.iter().filter_map(|report| Some((report.member.as_ref()?, report.store.id)));
         let Some(((survivor, _), _)) = members.max_by_key(|((_, log_end), store)| (*log_end, Reverse(*store))) else {
-            return Err("no data directory has a member of Prophet; see \"Most disks are lost\" in docs/disasters.md".into());
+            return Err(
+                "no data directory has a member of Prophet; see \"Most disks are lost\" in docs/disasters.md".into()
+            );
         };
         if let Some(loss) =
             find_losses(&participants).iter().find(|loss| !self.own_report.accepted_losses.contains(loss))
@@ -185,14 +187,18 @@ impl RestoreWait {
         // Wait until all participants agree on which stores are declared lost. A node that has not learned that yet
         // could still accept a different plan from one of the lost stores.
         if let Some(report) = participants.iter().find(|report| report.given_up != self.own_report.given_up) {
-            return Err(Rejection(format!("{} has not learned yet which stores are given up", report.store.full_name())));
+            return Err(Rejection(format!(
+                "{} has not learned yet which stores are given up",
+                report.store.full_name()
+            )));
         }
         Ok(survivor)
     }
 
     /// Returns a message that explains why the node is still waiting, and what to do about it.
     pub fn wait_reason(&self) -> String {
-        let reason = self.survivor().map_or_else(|reason| reason.0, |survivor| format!("{} is about to decide", survivor.name));
+        let reason =
+            self.survivor().map_or_else(|reason| reason.0, |survivor| format!("{} is about to decide", survivor.name));
         format!("the restore {:?} waits: {reason}", self.name)
     }
 
@@ -271,7 +277,10 @@ impl RestoreWait {
             |report: &RestoreReport| report.knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default();
         let newest = self.reports().max_by_key(|report| report.knowledge.stamp());
         if let Some(newest) = newest.filter(|newest| users(newest) != users(&self.own_report)) {
-            return Err(Rejection(format!("the snapshot of {} has newer users, so send this command there", newest.store.name)));
+            return Err(Rejection(format!(
+                "the snapshot of {} has newer users, so send this command there",
+                newest.store.name
+            )));
         }
         let is_named = |store: &StoreInfo, name: &String| store.name == *name || store.id.0.to_string() == *name;
         let (lost, still_missing): (Vec<_>, Vec<_>) =

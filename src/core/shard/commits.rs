@@ -71,7 +71,8 @@ impl RecentCommits {
 
     pub fn add(&mut self, id: TxnId, revision: u64, time: u64) {
         let (first, bit) = bitmap_position(id);
-        if let Some(bitmap) = self.bitmaps.iter_mut().rev().take(BITMAPS_SEARCHED.get()).find(|bitmap| bitmap.first == first)
+        if let Some(bitmap) =
+            self.bitmaps.iter_mut().rev().take(BITMAPS_SEARCHED.get()).find(|bitmap| bitmap.first == first)
         {
             *bitmap = CommitBitmap { first, bits: bitmap.bits | bit, revision, time };
             return;

@@ -214,8 +214,9 @@ impl<'a> ShardView<'a> {
             last_bytes.set(header.bytes);
             (key, header.row, header.bytes)
         };
-        let rows =
-            |start: &[u8], end: &[u8]| Ok(RowHeader::scan(self.view, start, end)?.map(|header| header.map(without_value)));
+        let rows = |start: &[u8], end: &[u8]| {
+            Ok(RowHeader::scan(self.view, start, end)?.map(|header| header.map(without_value)))
+        };
         let scanned = self.scan_rows(range, Order::Ascending, bytes_max, rows, |key, _| {
             if count == rows_max {
                 return false;
@@ -292,7 +293,11 @@ impl<'a> ShardView<'a> {
             let key = Bytes::from(key);
             let is_in_order =
                 last.as_ref().map_or_else(|| range.contains(&key), |last| order.compare(last, &key).is_lt());
-            assert!(is_in_order && own.contains(&key), "{}: scan returned a key out of order or outside the shard's range", self.shard);
+            assert!(
+                is_in_order && own.contains(&key),
+                "{}: scan returned a key out of order or outside the shard's range",
+                self.shard
+            );
             gaps.record_row(&key, row.content.is_none() && row.lock.is_none());
             let guarded = GuardedRow::new(machine, &key, row);
             let row = &guarded.row;

@@ -28,7 +28,8 @@ impl KvMachine {
         let are_in_range = frozen.rows.iter().all(|(key, _)| machine.shard.range.contains(key));
         let has_sessions = machine.sessions.matches_table(&machine.packed_sessions);
         let has_replays = machine.replays.matches_table(&machine.packed_replays);
-        (machine.is_frozen() && are_in_range && has_sessions && has_replays && stats == machine.stats).then_some(machine)
+        (machine.is_frozen() && are_in_range && has_sessions && has_replays && stats == machine.stats)
+            .then_some(machine)
     }
 
     /// Applies `Freeze`, the first step of a merge. The command is a no-op if the rows have changed since the proposer

@@ -43,15 +43,13 @@ mod write;
 
 pub(crate) use boundary::valid_split_key;
 pub use command::{Command, ProposalContext, Reply, Transacted};
-pub use corruption::{version_of_corrupt_value, rebuild_with_header, row_header_bytes};
-pub(crate) use guard::{CurrentValue, EXPIRY_GRACE_MILLIS, GuardedRow, PinnedValue, LinearizableReadBounds};
+pub use corruption::{rebuild_with_header, row_header_bytes, version_of_corrupt_value};
+pub(crate) use guard::{CurrentValue, EXPIRY_GRACE_MILLIS, GuardedRow, LinearizableReadBounds, PinnedValue};
 pub use guard::{NotOwned, ShardView};
 pub(crate) use header::RowHeader;
 pub use kv::{Event, KvMachine, PreparedSplit};
 pub use offsets::WallTime;
-pub(crate) use read::{
-    BlockingLock, Page, ReadBlocker, export, is_span_unchanged, list_for_watch, read_for_txn, scan,
-};
+pub(crate) use read::{BlockingLock, Page, ReadBlocker, export, is_span_unchanged, list_for_watch, read_for_txn, scan};
 pub(crate) use retries::{erase_sessions, shards_with_sessions};
 pub use row::{Row, RowLock, VersionedValue};
 pub use stats::ShardStats;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     KvMachine, VersionedValue,
-    guard::{CurrentValue, NotOwned, LinearizableReadBounds, ShardView},
+    guard::{CurrentValue, LinearizableReadBounds, NotOwned, ShardView},
     txn::READ_BYTES_PER_COMMAND_MAX,
 };
 use crate::{
@@ -70,7 +70,12 @@ pub(crate) fn read_for_txn(
     for (key, needs_value) in keys {
         let Some(machine) = shard.machine_serving(key)? else { break };
         let Ok(row) = shard.row(key)? else { break };
-        observed.push(row.for_txn_read(*needs_value, (time, overdue), machine.revision, newest.last_removal_revision(key)));
+        observed.push(row.for_txn_read(
+            *needs_value,
+            (time, overdue),
+            machine.revision,
+            newest.last_removal_revision(key),
+        ));
         bytes += row.value_bytes() as u64;
         if bytes >= READ_BYTES_PER_COMMAND_MAX.get() {
             break;
@@ -228,7 +233,9 @@ fn current_page<T>(
             return false;
         }
         let is_first = || order.begins_with(range, key);
-        let content = match row.current(LinearizableReadBounds { waited_for: since.waited_for.filter(|_| is_first()), ..since }) {
+        let content = match row
+            .current(LinearizableReadBounds { waited_for: since.waited_for.filter(|_| is_first()), ..since })
+        {
             CurrentValue::Free(content) => content,
             CurrentValue::BeforeLock(content) => {
                 key_past_lock = Some(key.clone());

@@ -105,7 +105,9 @@ impl RecentWrites {
     /// Returns for how many more milliseconds the key's overflow rows of the kind `selector` may hold unexpired write
     /// ids, or `None` if they hold none at `time`.
     pub(super) fn spill_millis_left(&self, selector: BucketSelector, time: u64) -> Option<u64> {
-        self.unexpired(time).rfind(|entry| entry.spill_marker() == Some(selector)).map(|marker| marker.expires_at - time + 1)
+        self.unexpired(time)
+            .rfind(|entry| entry.spill_marker() == Some(selector))
+            .map(|marker| marker.expires_at - time + 1)
     }
 
     /// Returns whether the key may have write ids in buckets (overflow rows), besides those in its own row.

@@ -56,7 +56,11 @@ impl RecentRemovals {
     /// Returns an upper bound for the revision at which `key` was last removed.
     pub fn last_removal_revision(&self, key: &[u8]) -> u64 {
         let hash = xxh3_64(key);
-        self.entries.iter().rev().find(|(removed, _)| *removed == hash).map_or(self.untracked_up_to, |(_, revision)| *revision)
+        self.entries
+            .iter()
+            .rev()
+            .find(|(removed, _)| *removed == hash)
+            .map_or(self.untracked_up_to, |(_, revision)| *revision)
     }
 }
 

@@ -89,7 +89,12 @@ impl ReplayTable {
         let ([start, end], mut table) = (bounds(shard, first, last), ReplayTable::default());
         for row in batch.scan(Table::Meta, &start, &end)? {
             let (key, row) = row?;
-            let corrupt = |_| EngineError::CorruptRow(format!("the key of a stored transaction result has an invalid length of {} bytes", key.len()));
+            let corrupt = |_| {
+                EngineError::CorruptRow(format!(
+                    "the key of a stored transaction result has an invalid length of {} bytes",
+                    key.len()
+                ))
+            };
             table.0.insert(key[PREFIX.len() + 8..].try_into().map_err(corrupt)?, decode(&row)?);
         }
         Ok(table)
@@ -216,9 +221,7 @@ impl ReplaySummary {
         if self.matches_table(table) {
             return Ok(());
         }
-        Err(EngineError::CorruptRow(format!(
-            "the stored transaction results of {shard} do not match their checksum"
-        )))
+        Err(EngineError::CorruptRow(format!("the stored transaction results of {shard} do not match their checksum")))
     }
 
     /// Drops expired results. If the table is over budget, also evicts down to three quarters of it, which amortizes
@@ -253,7 +256,8 @@ impl ReplaySummary {
         if old == new {
             return Ok(());
         }
-        let size_and_hash = |entry: &Option<Entry>| entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.hash(entry_key)));
+        let size_and_hash =
+            |entry: &Option<Entry>| entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.hash(entry_key)));
         let ((old_bytes, old_hash), (new_bytes, new_hash)) = (size_and_hash(&old), size_and_hash(&new));
         self.bytes = self.bytes + new_bytes - old_bytes;
         self.hash = self.hash.wrapping_add(new_hash).wrapping_sub(old_hash);

@@ -138,7 +138,8 @@ impl Row {
     #[inline]
     pub(super) fn decode_header(start: &[u8]) -> Result<(Row, usize), EngineError> {
         let ((version_and_expiry, writes, lock, absolute_expiry), value) = split_header(start)?;
-        let content = version_and_expiry.map(|(version, expiry)| VersionedValue { version, expiry, value: Bytes::new() });
+        let content =
+            version_and_expiry.map(|(version, expiry)| VersionedValue { version, expiry, value: Bytes::new() });
         Ok((Row { content, writes, lock, absolute_expiry }, start.len() - value.len()))
     }
 }
@@ -167,13 +168,14 @@ pub(super) fn value_bytes(row: &[u8]) -> usize {
 fn split_header(row: &[u8]) -> Result<(HeaderFields, &[u8]), EngineError> {
     let plain = |version, expiry| (Some((version, expiry)), RecentWrites::default(), None, None);
     let parts = match row.split_first() {
-        Some((&HEADER_PLAIN, rest)) => postcard::take_from_bytes(rest).map(|(version, value)| (plain(version, None), value)),
+        Some((&HEADER_PLAIN, rest)) => {
+            postcard::take_from_bytes(rest).map(|(version, value)| (plain(version, None), value))
+        }
         Some((&HEADER_WITH_EXPIRY, rest)) => {
             postcard::take_from_bytes(rest).map(|((version, expiry), value)| (plain(version, Some(expiry)), value))
         }
-        Some((&HEADER_WITH_WRITE_IDS, rest)) => {
-            postcard::take_from_bytes(rest).map(|((version_and_expiry, writes), value)| ((version_and_expiry, writes, None, None), value))
-        }
+        Some((&HEADER_WITH_WRITE_IDS, rest)) => postcard::take_from_bytes(rest)
+            .map(|((version_and_expiry, writes), value)| ((version_and_expiry, writes, None, None), value)),
         Some((&HEADER_WITH_LOCK_OR_DEADLINE, rest)) => postcard::take_from_bytes(rest),
         other => {
             let kind = other.map(|(kind, _)| kind);
@@ -227,7 +229,10 @@ mod tests {
         let primary = Row { lock: lock(), ..Row::default() };
         assert_eq!(Row::decode(&primary.encode().unwrap()).unwrap(), primary);
         assert_eq!(Row::decode(&removed.encode().unwrap()).unwrap(), removed);
-        assert!(removed.encode().unwrap().starts_with(&[2, 0]), "`engine::gaps` recognises deleted rows by these bytes");
+        assert!(
+            removed.encode().unwrap().starts_with(&[2, 0]),
+            "`engine::gaps` recognises deleted rows by these bytes"
+        );
         assert_eq!(Row::default().encode(), None);
         for corrupt in [&b""[..], b"\0", b"\0\xff", b"\x01\x01", b"\x02\x01value", b"\x03\x01value", b"\x04\x01value"] {
             assert!(Row::decode(&Bytes::from(corrupt)).is_err(), "{corrupt:?}");

@@ -53,7 +53,10 @@ impl KvMachine {
         if left.bytes > self.stats.bytes {
             let part = left.bytes;
             let all = self.stats.bytes;
-            return Err(EngineError::CorruptRow(format!("{}: the left half of a split has {part} bytes, but the whole shard has only {all}", self.shard.id)));
+            return Err(EngineError::CorruptRow(format!(
+                "{}: the left half of a split has {part} bytes, but the whole shard has only {all}",
+                self.shard.id
+            )));
         }
         probe!(SplitsAndMerges, self.time > 0, "a shard with lifetimes is split");
         let mut right = KvMachine {

@@ -109,7 +109,9 @@ impl KvMachine {
             TxnOp::Resolve(owner) => Ok(applier.resolve(owner)?),
             TxnOp::Inquire(owner, revision) => Ok(applier.inquire(owner, revision)?),
             TxnOp::Forget(primaries) => Ok(TxnReply::Settled(applier.settle(&primaries, |id| (*id, None))?)),
-            TxnOp::Read(_) | TxnOp::ReadWithTime(_) => Err(Reply::Invalid("a read cannot be applied as a raft command".into())),
+            TxnOp::Read(_) | TxnOp::ReadWithTime(_) => {
+                Err(Reply::Invalid("a read cannot be applied as a raft command".into()))
+            }
         };
         let TxnApplier { released_keys, expiries, bytes_read, .. } = applier;
         self.entry_copied_bytes += bytes_read;
@@ -172,15 +174,19 @@ impl TxnApplier<'_> {
         // Store the write id without its `keeps_results` flag. A retry may come through a node with an older cluster
         // version, which does not set the flag, and the ids must still match.
         let keeps_results = id.is_some_and(WriteId::keeps_results);
-        let id = id.map(|id| id.with_stored_results(false)).zip(Program::write_id_key_index(&keys).map(|index| keys[index].0));
+        let id = id
+            .map(|id| id.with_stored_results(false))
+            .zip(Program::write_id_key_index(&keys).map(|index| keys[index].0));
         let mut rows = PerKeyVec::with_capacity(keys.len());
         for &(key, key_use) in &keys {
             if !self.can_process(key) {
                 probe!(Transactions, "a program does not fit the shard of its first key");
                 return Ok(Ok(TxnReply::DoesNotFit));
             }
-            let loaded =
-                self.load_row(key, key_use.needs_value || id.is_some_and(|(id, id_key)| id_key == key && id.is_stored_in_key_row()))?;
+            let loaded = self.load_row(
+                key,
+                key_use.needs_value || id.is_some_and(|(id, id_key)| id_key == key && id.is_stored_in_key_row()),
+            )?;
             let locked = loaded.locked_reply();
             planted!(TxnIgnoresOtherLocks, let locked = None);
             if let Some(locked) = locked {
@@ -483,7 +489,10 @@ impl TxnApplier<'_> {
             effect.into_iter().for_each(|effect| apply_effect(effect, row, bucket.as_mut(), time, service_time))
         });
         self.expiries.extend(
-            loaded.row.next_expiry(self.machine.outage_millis()).map(|expires_at| (Bytes::copy_from_slice(loaded.key), expires_at)),
+            loaded
+                .row
+                .next_expiry(self.machine.outage_millis())
+                .map(|expires_at| (Bytes::copy_from_slice(loaded.key), expires_at)),
         );
         self.expiries.extend(bucket.map(|bucket| self.machine.write_bucket(bucket, self.batch)));
         Ok(())

@@ -85,7 +85,11 @@ impl KvMachine {
             self.replace_row(key, stored, &row, ChangeCause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
         let bucket_expiry = bucket.map(|bucket| Box::new(self.write_bucket(bucket, batch)));
-        Ok(Reply::Written(build_result(detail, result, number, old), row.next_expiry(self.outage_millis()), bucket_expiry))
+        Ok(Reply::Written(
+            build_result(detail, result, number, old),
+            row.next_expiry(self.outage_millis()),
+            bucket_expiry,
+        ))
     }
 
     /// Applies `edit` to `old`, and returns the new content and the edit's numeric result. The error explains why the

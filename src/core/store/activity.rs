@@ -122,7 +122,10 @@ impl LoadMeter {
             let is_pinned = machine.is_pinned();
             planted!(MergePinned, let is_pinned = false);
             let is_unmergeable = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
-            if replica.is_leader() && !is_unmergeable && !machine.has_pending_range_work() && cx.now.since(since) >= merge_after
+            if replica.is_leader()
+                && !is_unmergeable
+                && !machine.has_pending_range_work()
+                && cx.now.since(since) >= merge_after
             {
                 idle.push((replica.shard, machine.shard().epoch.version));
             }

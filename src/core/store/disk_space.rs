@@ -230,7 +230,10 @@ impl Store {
     fn release_pinned_views(&mut self) {
         probe!(DiskSpace, "a store ends its pinned views, since they keep space that writes need");
         let pinned = self.disk.space.reusable - self.disk.space.reusable_without_views;
-        log::warn!(pinned, "aborting running backups and snapshots: the old rows that they retain are filling the disk");
+        log::warn!(
+            pinned,
+            "aborting running backups and snapshots: the old rows that they retain are filling the disk"
+        );
         self.disk.space.reusable_without_views = self.disk.space.reusable;
         self.jobs.consistent_snapshots.release_all(&mut self.cx.out);
         self.jobs.exports.release_all(&mut self.cx.out);
@@ -241,7 +244,8 @@ impl Store {
 
     /// Records that an entry of `shard` was dropped for lack of space, and schedules a snapshot request for that shard.
     pub(super) fn record_dropped_entry(&mut self, shard: ShardId) {
-        let due = self.peers.liveness.ticks + SNAPSHOT_REQUEST_ELECTION_TIMEOUTS * self.cx.config.group.election_ticks as u64;
+        let due =
+            self.peers.liveness.ticks + SNAPSHOT_REQUEST_ELECTION_TIMEOUTS * self.cx.config.group.election_ticks as u64;
         self.disk.space.snapshot_request_at.entry(shard).or_insert(due);
     }
 
@@ -270,7 +274,8 @@ impl Store {
         let new = Group::<KvMachine>::snapshot_machine_row(header).ok().and_then(|row| KvMachine::decode(&row).ok());
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
         // A snapshot in progress already has part of its rows on disk, so do not require that space again.
-        let needed = if self.jobs.incoming_snapshots.has(header.shard) { 0 } else { SNAPSHOT_WRITE_AMPLIFICATION * new };
+        let needed =
+            if self.jobs.incoming_snapshots.has(header.shard) { 0 } else { SNAPSHOT_WRITE_AMPLIFICATION * new };
         // Only a tiny snapshot may use the last free space, because on a file system that cannot punch holes, the space
         // for the snapshot's rows may never be returned. With no free space left, not even an empty snapshot could be
         // installed.

@@ -31,14 +31,21 @@ impl FullPeers {
 
     /// Checks whether a quorum of `shard` has disk space. If not, returns the store of one voter whose disk is at least
     /// as full as `threshold`. `silent` holds the stores that are currently unresponsive.
-    pub fn store_blocking_quorum(&self, shard: &Shard, threshold: Fullness, silent: &BTreeSet<StoreId>) -> Option<StoreId> {
-        let is_at =
-            |peer: &Peer, threshold: Fullness| self.0.get(&peer.store).is_some_and(|(fullness, _)| *fullness >= threshold);
+    pub fn store_blocking_quorum(
+        &self,
+        shard: &Shard,
+        threshold: Fullness,
+        silent: &BTreeSet<StoreId>,
+    ) -> Option<StoreId> {
+        let is_at = |peer: &Peer, threshold: Fullness| {
+            self.0.get(&peer.store).is_some_and(|(fullness, _)| *fullness >= threshold)
+        };
         let full = shard.voters().find(|peer| is_at(peer, threshold))?;
         // Count unresponsive stores as lacking space only once some voter's disk is so full that it drops entries.
         // Until then, a full follower may use its disk reserve to keep the shard writable while another node restarts.
         let counts_silent = shard.voters().any(|peer| is_at(peer, Fullness::DropsEntries));
-        let lacking = shard.voters().filter(|peer| is_at(peer, threshold) || counts_silent && silent.contains(&peer.store));
+        let lacking =
+            shard.voters().filter(|peer| is_at(peer, threshold) || counts_silent && silent.contains(&peer.store));
         (2 * lacking.count() >= shard.voters().count()).then_some(full.store)
     }
 }

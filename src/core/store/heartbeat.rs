@@ -168,8 +168,10 @@ impl Store {
 
     /// Returns the number of pending items for each kind of work, omitting the kinds with none.
     fn pending_work_counts(&self) -> Vec<(&'static str, u64)> {
-        let machines = || self.jobs.shards_with_range_work.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
-        let count_machines = |predicate: fn(&KvMachine) -> bool| machines().filter(|machine| predicate(machine)).count();
+        let machines =
+            || self.jobs.shards_with_range_work.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
+        let count_machines =
+            |predicate: fn(&KvMachine) -> bool| machines().filter(|machine| predicate(machine)).count();
         let counts = [
             ("requests", self.cx.waiting.len()),
             ("requests in groups", self.replicas.groups().map(|(_, group)| group.pending_count()).sum()),

@@ -58,7 +58,11 @@ impl EvictionQueue {
         }
         // Keep the newest changes even if they exceed the limit, or watchers would never see a large value.
         self.push(shard, new);
-        invariant!(self.bytes <= bytes_max.max(new.bytes), "change histories use {} bytes, above the limit of {bytes_max}", self.bytes);
+        invariant!(
+            self.bytes <= bytes_max.max(new.bytes),
+            "change histories use {} bytes, above the limit of {bytes_max}",
+            self.bytes
+        );
     }
 
     fn check_invariants(&self) {
@@ -139,7 +143,10 @@ impl HistoryBudget {
         for replica in replicas.iter() {
             let shard = replica.shard;
             for history in replica.histories.for_watches.iter().chain(&replica.histories.for_backup) {
-                invariant!(replicas.quarantined(shard).is_none(), "{shard}: quarantined replica still has a change history");
+                invariant!(
+                    replicas.quarantined(shard).is_none(),
+                    "{shard}: quarantined replica still has a change history"
+                );
                 history.check_invariants(shard);
             }
         }

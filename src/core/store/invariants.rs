@@ -41,7 +41,10 @@ impl Store {
         let parked = queued.chain(self.jobs.consistent_snapshots.paused_writes());
         self.cx.waiting.check(parked.chain(self.disk.throttle.writes()).collect());
         for shard in self.cx.tokens.shards().chain(self.cx.waiting.in_raft_groups().map(|request| request.shard)) {
-            invariant!(self.replicas.group(shard).is_some(), "{shard}: request is pending on a raft group that no longer exists");
+            invariant!(
+                self.replicas.group(shard).is_some(),
+                "{shard}: request is pending on a raft group that no longer exists"
+            );
         }
     }
 

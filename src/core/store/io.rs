@@ -11,10 +11,10 @@ use crate::{
     raft::GroupConfig,
     types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId, TraceEvent},
     wire::{
-        Activity, SplitOrMergeCommand, Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep,
-        DataReply, DataRequest, DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongLock,
-        MembershipQuery, Poll, RaftMessage, RangeReply, Removal, RepairState, OrphanedKeysServed, ShardHeartbeat, OperatorCommand,
-        SnapshotAck, SnapshotChunk, SpanUpdate, StoreHealthReport, StoreHeartbeatResponse,
+        Activity, Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply,
+        DataRequest, DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongLock, MembershipQuery,
+        OperatorCommand, OrphanedKeysServed, Poll, RaftMessage, RangeReply, Removal, RepairState, ShardHeartbeat,
+        SnapshotAck, SnapshotChunk, SpanUpdate, SplitOrMergeCommand, StoreHealthReport, StoreHeartbeatResponse,
     },
 };
 

@@ -40,6 +40,7 @@ mod panic_guard;
 mod peer_stores;
 mod pinned_view;
 mod readers;
+mod ready_cycle;
 mod requests;
 mod scrub;
 mod snapshot;
@@ -48,7 +49,6 @@ mod stored_locks;
 mod ticket;
 mod tokens;
 mod ttl;
-mod ready_cycle;
 
 use std::collections::BTreeSet;
 
@@ -81,6 +81,7 @@ use self::{
     },
     panic_guard::catch_panic,
     readers::Readers,
+    ready_cycle::CycleState,
     requests::{
         consistent_snapshots::ConsistentSnapshots, exports::Exports, locks::LockScheduler, polls::Polls,
         throttle::Throttle,
@@ -88,12 +89,11 @@ use self::{
     snapshot::{receive::IncomingSnapshots, send::OutgoingSnapshots},
     tokens::Proposer,
     ttl::Ttls,
-    ready_cycle::CycleState,
 };
 use crate::{
     engine::{EngineError, Table, View},
     invariant::invariant,
-    raft::{ApplyState, LogDivergence, Group, Refused, SendWindows},
+    raft::{ApplyState, Group, LogDivergence, Refused, SendWindows},
     shard::{Command, KvMachine},
     types::{ClusterVersion, Incarnation, Rng, ShardId, ShardRoute, StaleMessage, StoreId, TraceEvent},
 };

@@ -79,7 +79,9 @@ impl Store {
             Input::Fullness(store, fullness) => self.peers.full.record(store, fullness, self.peers.liveness.ticks),
             Input::Confirm { store, confirmations } => self.queue_confirmations(store, confirmations),
             Input::Read(result) => self.on_read_result(*result),
-            Input::ConsistentSnapshot(ticket, snapshot_id, step) => self.step_consistent_snapshot(ticket, snapshot_id, *step),
+            Input::ConsistentSnapshot(ticket, snapshot_id, step) => {
+                self.step_consistent_snapshot(ticket, snapshot_id, *step)
+            }
             Input::WritePauseTimer { snapshot, has_expired } => {
                 let must_end = self.jobs.consistent_snapshots.on_pause_timer(snapshot, has_expired);
                 if must_end {
@@ -96,7 +98,9 @@ impl Store {
             }
             Input::HealthReport(ticket) => self.send_health_report(ticket),
             Input::CorruptValues(values) => self.set_corrupt_values(values),
-            Input::StatsMismatch(shard) => self.quarantine(shard, "stored rows do not match the replica's checksum".into()),
+            Input::StatsMismatch(shard) => {
+                self.quarantine(shard, "stored rows do not match the replica's checksum".into())
+            }
             Input::DiskRequest(ticket, wants_hashes) => self.handle_disk_request(ticket, wants_hashes),
             Input::ReportAllShards => self.report_all_shards(),
             Input::Unreachable(store) => self.on_store_unreachable(store),
@@ -135,7 +139,8 @@ impl Store {
     /// Passes an append to its replica after it was throttled to wait for a flush. Unlike [`Self::step_raft`], this
     /// does not throttle it again.
     pub(super) fn step_throttled(&mut self, message: RaftMessage) {
-        let inner = Message::parse_from_carllerche_bytes(&message.message).expect("message was decoded before it was throttled");
+        let inner = Message::parse_from_carllerche_bytes(&message.message)
+            .expect("message was decoded before it was throttled");
         self.step_decoded(message, inner);
     }
 

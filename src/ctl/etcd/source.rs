@@ -77,7 +77,7 @@ impl SourceArgs {
         let address = if host.contains(':') && !host.ends_with(']') { host.into() } else { format!("{host}:{PORT}") };
         let [ca, cert, key] =
             [self.from_ca, self.from_cert, self.from_key].map(|path| path.as_deref().map(expand_home));
-        let tls = ca.map(|ca| Tls::read(TlsFiles { ca, own: cert.zip(key) }, true)).transpose()?;
+        let tls = ca.map(|ca| Tls::load(TlsFiles { ca, own: cert.zip(key) }, true)).transpose()?;
         let password = self.from_password.as_deref().map(values::token).transpose()?;
         let login = self.from_user.zip(password).map(|(name, password)| AuthenticateRequest { name, password });
         Ok(Endpoint { address, tls: tls.map(Tls::for_http2), login })

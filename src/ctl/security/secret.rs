@@ -40,9 +40,8 @@ impl Secret {
         let sections = pem::parse_many(text).map_err(|_| invalid("it is not valid PEM"))?;
         let with_label = |label: &str| Vec::from_iter(sections.iter().filter(|section| section.tag().ends_with(label)));
         let authority_key = match with_label("PRIVATE KEY")[..] {
-            [key] => {
-                KeyPair::try_from(key.contents()).map_err(|_| invalid("its private key does not belong to a MatrixKV CA"))?
-            }
+            [key] => KeyPair::try_from(key.contents())
+                .map_err(|_| invalid("its private key does not belong to a MatrixKV CA"))?,
             [] => return Err(invalid("it has no private key of a CA in PEM format")),
             _ => return Err(invalid("it has several private keys; to trust another CA, add only its certificate")),
         };
@@ -91,7 +90,8 @@ impl IssueCertificate for Subject {
     fn issue(&self, secret: &Path) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), TlsError> {
         let now = OffsetDateTime::now_utc();
         let validity = now - CLOCK_TOLERANCE..now + CLOCK_TOLERANCE;
-        let issued = Secret::read(secret).and_then(|read| authority::issue(secret, &read.authority_key, self, validity));
+        let issued =
+            Secret::read(secret).and_then(|read| authority::issue(secret, &read.authority_key, self, validity));
         let IssuedCertificate { certificate, key } = issued.map_err(|error| TlsError::new(format!("{error:#}")))?;
         Ok((certificate.into(), PrivateKeyDer::Pkcs8(key.serialize_der().into())))
     }

@@ -22,7 +22,10 @@ impl EnvelopeStamper {
     /// `durable_batch` is the number of durable write batches in the sender's data directory, from which peers detect a
     /// stale copy of it.
     pub fn envelope(&self, ours: &Identity, durable_batch: u64, to: Incarnation, body: Body) -> Envelope {
-        assert!(!ours.node.is_none() && !ours.incarnation.is_none(), "cannot send without a node token and an incarnation");
+        assert!(
+            !ours.node.is_none() && !ours.incarnation.is_none(),
+            "cannot send without a node token and an incarnation"
+        );
         let seq = self.last_seq.fetch_add(1, Ordering::Relaxed) + 1;
         Envelope {
             from: ours.node,

@@ -225,7 +225,10 @@ fn second_hello_may_only_fill_in_missing_ids() {
     );
     assert_eq!(refusal(&send(&[unregistered, identity(3, 9, 7)])), LinkRefusal::InconsistentHello);
     let foreign = Identity { cluster: ClusterId(5), ..THEIRS };
-    assert_eq!(refusal(&send(&[unregistered, foreign])), LinkRefusal::Cluster { ours: OURS.cluster, theirs: ClusterId(5) });
+    assert_eq!(
+        refusal(&send(&[unregistered, foreign])),
+        LinkRefusal::Cluster { ours: OURS.cluster, theirs: ClusterId(5) }
+    );
 }
 
 #[test]

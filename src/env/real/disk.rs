@@ -66,13 +66,15 @@ impl Disk for RealDisk {
         // Sync the parent of each new directory. Otherwise a power failure could lose the directory entry, and with it
         // all data in the directory.
         let parent = dir.ancestors().skip(1).take(new);
-        parent.map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent }).try_for_each(|parent| {
-            match self.sync_dir(parent) {
-                // Syncing a directory requires read permission, which the user may lack for a parent.
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-                synced => synced,
-            }
-        })
+        parent.map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent }).try_for_each(
+            |parent| {
+                match self.sync_dir(parent) {
+                    // Syncing a directory requires read permission, which the user may lack for a parent.
+                    Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+                    synced => synced,
+                }
+            },
+        )
     }
 
     fn make_private(&self, path: &Path) {
@@ -272,7 +274,9 @@ pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<RealFile> {
 
 fn entry_name(entry: &fs::DirEntry) -> io::Result<String> {
     let name = entry.file_name().into_string();
-    name.map_err(|name| io::Error::new(io::ErrorKind::InvalidFilename, format!("file name {name:?} is not valid UTF-8")))
+    name.map_err(|name| {
+        io::Error::new(io::ErrorKind::InvalidFilename, format!("file name {name:?} is not valid UTF-8"))
+    })
 }
 
 /// Adds the failed operation and its path to the message of `error`.

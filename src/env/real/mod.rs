@@ -194,7 +194,10 @@ impl Executor for RealExecutor {
     fn spawn_isolated(&self, name: &'static str, task: Task) {
         let task = self.catch_panic(name, task);
         std::thread::spawn(move || {
-            let runtime = Builder::new_current_thread().enable_time().build().expect("failed to build the runtime of an isolated task");
+            let runtime = Builder::new_current_thread()
+                .enable_time()
+                .build()
+                .expect("failed to build the runtime of an isolated task");
             runtime.block_on(task);
         });
     }

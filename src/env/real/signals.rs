@@ -35,8 +35,8 @@ pub fn keep_child_exit_status() {
 ///
 /// Panics if called outside a tokio runtime.
 pub fn stop_signal() -> impl Future<Output = Signal> {
-    let [mut interrupt, mut terminate] =
-        [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("SIGINT and SIGTERM can be handled"));
+    let [mut interrupt, mut terminate] = [SignalKind::interrupt(), SignalKind::terminate()]
+        .map(|kind| signal(kind).expect("SIGINT and SIGTERM can be handled"));
     // Clear the flag only after the handlers are installed, or a signal in between would be lost.
     NO_STOP_HANDLER.store(false, Ordering::SeqCst);
     async move {

@@ -62,7 +62,9 @@ async fn serve(slot: ConnectionSlot, listen: Arc<ListenAddress>, stream: Box<dyn
             let address = format!("{}, from {from}", listen.address);
             shared.report_refused(peer, &address, &listen.channels, &close_reason).await;
         }
-        ConnectionEnd::Broken(reason) => log::debug!(address = listen.address, from, reason, "an accepted connection ended"),
+        ConnectionEnd::Broken(reason) => {
+            log::debug!(address = listen.address, from, reason, "an accepted connection ended")
+        }
     }
 }
 

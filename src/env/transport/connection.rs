@@ -97,7 +97,8 @@ impl Connection {
             writer.send_hello().await?;
             read_hello(shared, &mut reader, &mut link).await
         };
-        let handshake_result = within(&shared.env, HELLO_TIMEOUT, handshake).await.unwrap_or_else(|| Err(timeout_error()));
+        let handshake_result =
+            within(&shared.env, HELLO_TIMEOUT, handshake).await.unwrap_or_else(|| Err(timeout_error()));
         Self::finish_handshake(shared, reader, writer, link, handshake_result.map(|(peer, _)| peer)).await
     }
 
@@ -118,7 +119,8 @@ impl Connection {
             writer.send_hello().await?;
             Ok(peer)
         };
-        let handshake_result = within(&shared.env, HELLO_TIMEOUT, handshake).await.unwrap_or_else(|| Err(timeout_error()));
+        let handshake_result =
+            within(&shared.env, HELLO_TIMEOUT, handshake).await.unwrap_or_else(|| Err(timeout_error()));
         if let Err(end @ ConnectionEnd::Verdict(Some(peer), CloseReason::RejectPeer(link::LinkRefusal::Cluster { .. }))) =
             &handshake_result
             && channels == [Channel::Member]

@@ -99,7 +99,8 @@ impl Dialer {
 
     async fn connect(&self) -> Result<Connection, ConnectionEnd> {
         let connect = within(&self.shared.env, CONNECT_TIMEOUT, self.shared.env.connect(&self.address));
-        let timeout_reason = || if self.shared.env.network().is_resolving(&self.address) { DNS_TIMED_OUT } else { TIMED_OUT };
+        let timeout_reason =
+            || if self.shared.env.network().is_resolving(&self.address) { DNS_TIMED_OUT } else { TIMED_OUT };
         let stream = connect.await.ok_or_else(|| ConnectionEnd::Broken(timeout_reason().into()))?;
         let stream = stream.map_err(|error| ConnectionEnd::Broken(describe_connect_error(&self.address, &error)))?;
         Connection::dialled(&self.shared, stream, self.channel).await

@@ -28,7 +28,9 @@ fn error_messages(body: &mut Body) -> Vec<&mut String> {
         Response::Prophet(ProphetReply::Operators { recent, .. }) => {
             recent.iter_mut().map(|operator| &mut operator.outcome).collect()
         }
-        Response::HealthReport(health_report) => health_report.unreachable.iter_mut().map(|(_, reason)| reason).collect(),
+        Response::HealthReport(health_report) => {
+            health_report.unreachable.iter_mut().map(|(_, reason)| reason).collect()
+        }
         _ => Vec::new(),
     }
 }

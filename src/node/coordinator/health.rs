@@ -272,7 +272,8 @@ impl HealthChecker {
             Ok(health_view) => ExpectedCluster::from_prophet(health_view),
             Err(_) => {
                 let address_book = self.router.address_book().clone();
-                let silence = self.router.last_prophet_contact().map(|last_contact| self.router.env().now().since(last_contact));
+                let silence =
+                    self.router.last_prophet_contact().map(|last_contact| self.router.env().now().since(last_contact));
                 ExpectedCluster::from_address_book(address_book, self.router.routes_and_stores().0, silence)
             }
         };
@@ -375,7 +376,11 @@ impl ExpectedCluster {
 
     /// Builds the expected cluster from this node's address book, because Prophet has not responded for the duration
     /// `silence`.
-    fn from_address_book(address_book: AddressBook, routes: Vec<ShardRoute>, silence: Option<Duration>) -> ExpectedCluster {
+    fn from_address_book(
+        address_book: AddressBook,
+        routes: Vec<ShardRoute>,
+        silence: Option<Duration>,
+    ) -> ExpectedCluster {
         let AddressBook { settings, stores, members, .. } = address_book;
         let stores = stores.into_values().map(|store| StoreInfo { heartbeat_age_ms: None, ..store }).collect();
         ExpectedCluster {

@@ -142,7 +142,8 @@ impl Verifier {
             for store in &verifying {
                 let report = reports.get(store).filter(|report| report.corrupt_file.is_none());
                 let found = report.and_then(|report| Some((report.corrupt_values, report.verification.as_ref()?)));
-                let (values, progress) = found.ok_or_else(|| Rejection(format!("{store} did not finish verifying its data")))?;
+                let (values, progress) =
+                    found.ok_or_else(|| Rejection(format!("{store} did not finish verifying its data")))?;
                 is_done &= progress.is_done;
                 if values > 0 || !progress.mismatched_shards.is_empty() {
                     corrupt_store = Some(*store);
@@ -151,7 +152,9 @@ impl Verifier {
             match corrupt_store {
                 _ if !is_done => {}
                 None => return Ok(verifying),
-                Some(store) if polls_left == 0 => return Err(Rejection(format!("{store} has corrupt data that it cannot repair"))),
+                Some(store) if polls_left == 0 => {
+                    return Err(Rejection(format!("{store} has corrupt data that it cannot repair")));
+                }
                 Some(_) => polls_left -= 1,
             }
         }

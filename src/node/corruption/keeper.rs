@@ -202,7 +202,9 @@ impl DataDirKeeper {
             "it cannot read the addresses of its peers either; if `ctl status` shows that all shards serve, move its data \
              folder away",
         ))?;
-        let client = OfflineClient::connect(&self.env, &self.config, contacts.cluster).await.map_err(|error| unavailable(error.to_string()))?;
+        let client = OfflineClient::connect(&self.env, &self.config, contacts.cluster)
+            .await
+            .map_err(|error| unavailable(error.to_string()))?;
         let (knowledge, _) = client.fetch_inventories(&contacts.addresses).await;
         if knowledge.members.is_empty() {
             return Err(unavailable("no node that knows the cluster responds"));

@@ -92,7 +92,8 @@ impl OfflineClient {
         let env = self.env.clone();
         let rpc = self.rpc.clone();
         let address_book = Arc::new(Mutex::new(address_book));
-        let prophet = ProphetClient::new(env.clone(), rpc.clone(), address_book.clone(), self.identity.clone(), Vec::new());
+        let prophet =
+            ProphetClient::new(env.clone(), rpc.clone(), address_book.clone(), self.identity.clone(), Vec::new());
         let router = Router::new(env, rpc, prophet, address_book, config);
         router.set_store(store, self.identity.get().cluster);
         router

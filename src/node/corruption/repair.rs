@@ -370,7 +370,10 @@ impl Repairer {
         let corrupt = |PendingRepair { value, repair_state, .. }: &PendingRepair| {
             (
                 value.key.clone(),
-                CorruptionStatus { repair_state: *repair_state, can_overwrite: version_of_corrupt_value(value).is_some() },
+                CorruptionStatus {
+                    repair_state: *repair_state,
+                    can_overwrite: version_of_corrupt_value(value).is_some(),
+                },
             )
         };
         let all: BTreeMap<_, _> = self.pending.values().map(corrupt).collect();

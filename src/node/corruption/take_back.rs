@@ -98,8 +98,9 @@ pub async fn take_back(
             path(STORE_FILE).display()
         ))
     };
-    let engine =
-        open(reader, &path(STORE_FILE)).map_err(not_intact)?.ok_or_else(|| not_intact(missing_file_error(STORE_FILE)))?;
+    let engine = open(reader, &path(STORE_FILE))
+        .map_err(not_intact)?
+        .ok_or_else(|| not_intact(missing_file_error(STORE_FILE)))?;
     let prophet = open(reader, &path(PROPHET_FILE)).map_err(not_intact)?;
     let (record, address_book, ..) = data_dir::read_metadata(&engine).map_err(|error| not_intact(error.into()))?;
     let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
@@ -165,7 +166,9 @@ fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result
 /// Describes the store or Prophet member that the node has become with the files that it created after the quarantine.
 /// Returns `None` if it has not rejoined.
 fn local_successor(reader: &dyn Disk, dir: &Path) -> Result<Option<String>, TakeBackError> {
-    let unknown = |reason: TakeBackError| rejected(format!("the node may have joined the cluster again with its present files: {reason}"));
+    let unknown = |reason: TakeBackError| {
+        rejected(format!("the node may have joined the cluster again with its present files: {reason}"))
+    };
     let Some(engine) = open(reader, &dir.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
     match data_dir::read_metadata(&engine).map_err(|error| unknown(error.into()))?.0 {
         Some(record) if !record.store.is_none() => Ok(Some(record.store.to_string())),
@@ -211,7 +214,10 @@ async fn query_peers(
         return Ok(());
     }
     if let Some(name) = stopped.iter().find(|name| known.iter().all(|(at, other)| ![at, other].contains(name))) {
-        return Err(rejected(format!("--stopped: there is no other node {name:?}, only {:?}", Vec::from_iter(known.values()))));
+        return Err(rejected(format!(
+            "--stopped: there is no other node {name:?}, only {:?}",
+            Vec::from_iter(known.values())
+        )));
     }
     for (address, name) in &known {
         let response = if responded.contains(address) {
@@ -233,7 +239,9 @@ async fn query_peers(
         if *response == PeerResponse::Pending {
             // Without a response the node stays `Pending`, which forbids restoring the files, so the remaining nodes
             // need not be asked.
-            let Some(Response::DataDirVersion(version)) = data_dir_client.call(address, Request::GetDataDirVersion).await else {
+            let Some(Response::DataDirVersion(version)) =
+                data_dir_client.call(address, Request::GetDataDirVersion).await
+            else {
                 break;
             };
             *response = PeerResponse::LastVersion(version);

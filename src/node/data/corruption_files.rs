@@ -210,9 +210,7 @@ impl CorruptionFiles {
             }
             files.env.disk().sync_dir(&files.data_dir)?;
             probe!(Refills, "a node sets its damaged files aside");
-            log::warn!(
-                "renamed the damaged files to {QUARANTINE_PREFIX}{number}.*: this node returns as a new store"
-            );
+            log::warn!("renamed the damaged files to {QUARANTINE_PREFIX}{number}.*: this node returns as a new store");
             files.rename(ABANDONED_FILE, &format!("{QUARANTINE_PREFIX}{number}.txt"))
         })
         .await
@@ -237,7 +235,9 @@ impl CorruptionFiles {
                 rename(name, &format!("{displaced}{name}"))?;
             }
             rename(&format!("{quarantined}txt"), ABANDONED_FILE)?;
-            for name in names.iter().filter_map(|name| name.strip_prefix(&quarantined)).filter(|name| is_engine_file(name)) {
+            for name in
+                names.iter().filter_map(|name| name.strip_prefix(&quarantined)).filter(|name| is_engine_file(name))
+            {
                 rename(&format!("{quarantined}{name}"), name)?;
             }
             rename(ABANDONED_FILE, &format!("{displaced}txt"))

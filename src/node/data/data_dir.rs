@@ -73,7 +73,8 @@ impl NodeRecord {
         let found = prophet.map_or(0, Engine::last_batch_at_open);
         let is_member = matches!(self.membership, Membership::Member(_));
         let prophet_batches = if is_member { found } else { found.max(self.prophet_batches) };
-        let version = DataDirVersion { incarnation: self.incarnation, batch: store.last_batch_at_open() + prophet_batches };
+        let version =
+            DataDirVersion { incarnation: self.incarnation, batch: store.last_batch_at_open() + prophet_batches };
         fencing::append_version(&mut self.versions, version);
     }
 }

@@ -201,13 +201,21 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let pause = self.pacer.pauses_until(clock, is_flush_behind);
         let is_copying_paused = self.machine.pause_copying(pause.is_some());
         probe!(Commits, is_copying_paused && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
-        probe!(Commits, is_copying_paused && !is_flush_behind, "the rows of a snapshot or of garbage give way to clients");
+        probe!(
+            Commits,
+            is_copying_paused && !is_flush_behind,
+            "the rows of a snapshot or of garbage give way to clients"
+        );
         let lag = self.engine.flush_lag();
         let now = self.machine_time(clock);
         let released = self.machine.throttle_writes(now, lag);
         self.setup.metrics.throttled_writes(released as u64);
         let throttle_recheck_at = self.machine.has_throttled_writes().then(|| clock + FLUSH_POLL_INTERVAL);
-        let end = pause.filter(|_| is_copying_paused).into_iter().chain(throttle_recheck_at).fold(self.next_tick, Instant::min);
+        let end = pause
+            .filter(|_| is_copying_paused)
+            .into_iter()
+            .chain(throttle_recheck_at)
+            .fold(self.next_tick, Instant::min);
         // The entries and rows of a ready cycle must fit into a WAL segment, together with those of the preceding
         // cycles.
         let room = self.engine.segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
@@ -315,7 +323,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.engine.check().inspect_err(|error| self.report_disk_error(error))?;
         let now = self.machine_time(clock);
         self.machine.step(now, M::tick());
-        if let Some(slack) = self.setup.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes()) {
+        if let Some(slack) = self.setup.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes())
+        {
             self.machine.set_slack(slack, self.engine.space_needed_for_flush(self.setup.disk_reserve));
         }
         Ok(())
@@ -438,7 +447,10 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         if (reserve / 2..reserve).contains(&space.available) && !self.engine.must_flush() {
             let engine = self.engine.clone();
             let _guard = self.setup.watchdog.begin_cycle();
-            self.env.offload(move || engine.close_segment()).await.inspect_err(|error| report_disk_failure(&self.env, error))?;
+            self.env
+                .offload(move || engine.close_segment())
+                .await
+                .inspect_err(|error| report_disk_failure(&self.env, error))?;
             self.setup.flusher.start_if_needed(&self.env, &self.engine);
         }
         Ok(())

@@ -162,7 +162,8 @@ impl FlushTask {
                     move || engine.check_slack(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer));
                 let ((slack, new_shrink_job), reclaimer) = self.env.offload(slack_check).await?;
                 let mut state = lock(&self.state);
-                (state.reclaimer, state.slack, state.shrinking) = (reclaimer, Some(slack), shrinking.or(new_shrink_job));
+                (state.reclaimer, state.slack, state.shrinking) =
+                    (reclaimer, Some(slack), shrinking.or(new_shrink_job));
             } else if engine.must_flush() {
                 self.flush().await?;
             } else if let Some(shrinking) = shrinking {

@@ -244,7 +244,8 @@ impl Gateway {
                     // The first page needs no revision if it turns out to be the only one, because a single atomic page
                     // is not checked for changes.
                     let is_optional = is_first_round && parts.is_empty();
-                    let revision_need = if is_optional { RevisionRequirement::IfNoExtraRequest } else { RevisionRequirement::Needed };
+                    let revision_need =
+                        if is_optional { RevisionRequirement::IfNoExtraRequest } else { RevisionRequirement::Needed };
                     self.router.read_part(self.origin(), request.clone(), revision_need).await?
                 }
             };

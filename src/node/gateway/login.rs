@@ -64,6 +64,8 @@ impl Gateway {
                 self.env.sleep(USERS_POLL_INTERVAL).await;
             }
         };
-        within(&self.env, USERS_TIMEOUT, users_received).await.map_or(UserSyncResult::TimedOut, |()| UserSyncResult::UpToDate)
+        within(&self.env, USERS_TIMEOUT, users_received)
+            .await
+            .map_or(UserSyncResult::TimedOut, |()| UserSyncResult::UpToDate)
     }
 }

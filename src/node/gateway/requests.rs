@@ -17,7 +17,7 @@ use matrixkv_base::{
     log, planted,
     probe::probe,
     types::{ClusterVersion, KeyRange, reserved::is_reserved_key},
-    wire::{Exported, Found, PinnedViewId, Op, Read, Write, WriteId, Written},
+    wire::{Exported, Found, Op, PinnedViewId, Read, Write, WriteId, Written},
 };
 use matrixkv_env::{Platform, Signal};
 
@@ -312,7 +312,12 @@ impl Gateway {
     }
 
     /// Exports a page from the shard that contains `from`; see [`Op::Export`].
-    pub(super) async fn export(&self, from: Bytes, view: Option<PinnedViewId>, bytes_max: u32) -> Result<Exported, Error> {
+    pub(super) async fn export(
+        &self,
+        from: Bytes,
+        view: Option<PinnedViewId>,
+        bytes_max: u32,
+    ) -> Result<Exported, Error> {
         let response = self.send(Op::Export { from, view, bytes_max, wants_ttls: true }).await?;
         self.hide_etcd_range_in_export(router::expect_exported(response)?).await
     }

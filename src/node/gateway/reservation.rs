@@ -53,7 +53,10 @@ impl Gateway {
         }
         let key = Bytes::from_static(RESERVED);
         let value = Bytes::from_static(RESERVATION_VALUE);
-        planted!(ReserveEtcdRangeWithoutLock, return self.router.send(matrixkv_base::wire::Op::set(key, value)).await.map(drop));
+        planted!(
+            ReserveEtcdRangeWithoutLock,
+            return self.router.send(matrixkv_base::wire::Op::set(key, value)).await.map(drop)
+        );
         let locked = self.lock_etcd_row(key.clone()).await?;
         // Start the scan after the locked row, or it would wait for this transaction's own lock.
         if locked.observed()[&key].found.is_none() && self.has_no_keys_from(KeyRange::of_key(RESERVED).end).await? {

@@ -68,7 +68,12 @@ impl Gateway {
         let subject = KeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
         let may_write = || txn.program().uses().any(|(_, key_use)| key_use.may_write);
         let send = || {
-            self.measure_with_key("txn", subject, |result: &ProgramResult| encoded_bytes(result), self.transactions.run(&txn))
+            self.measure_with_key(
+                "txn",
+                subject,
+                |result: &ProgramResult| encoded_bytes(result),
+                self.transactions.run(&txn),
+            )
         };
         if txn.keys().any(|key| is_reserved_key(key)) {
             return self.guard_etcd_range(may_write(), send).await;
@@ -98,9 +103,8 @@ impl Gateway {
                 self.transactions.run(&txn).await
             }
         };
-        let mut result = self
-            .guard_etcd_range(may_write, || self.measure_with_key("txn", subject, encoded_bytes, request))
-            .await?;
+        let mut result =
+            self.guard_etcd_range(may_write, || self.measure_with_key("txn", subject, encoded_bytes, request)).await?;
         // Drop the results of the steps that `fence_writers` appended to the program. The client did not send those
         // steps, and expects no results for them.
         if let Some(results) = result.results.as_mut().filter(|_| result.conditions_held) {

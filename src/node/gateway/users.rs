@@ -76,7 +76,10 @@ impl Admin {
         }
         let polls = nodes.into_iter().map(async |(address, (store, name))| {
             let knows = match stamp {
-                Some(stamp) => within(&self.env, remaining(), self.wait_for_user_change(store, &address, stamp)).await == Some(true),
+                Some(stamp) => {
+                    within(&self.env, remaining(), self.wait_for_user_change(store, &address, stamp)).await
+                        == Some(true)
+                }
                 None => false,
             };
             probe!(Users, !knows, "a change of the users is answered before all nodes know it");
@@ -91,7 +94,12 @@ impl Admin {
         let rpc = self.router.rpc();
         loop {
             match rpc
-                .call(Channel::Client, address, Request::HasPolicyVersion(stamp), rpc.extend_timeout(USER_CHANGE_POLL_TIMEOUT))
+                .call(
+                    Channel::Client,
+                    address,
+                    Request::HasPolicyVersion(stamp),
+                    rpc.extend_timeout(USER_CHANGE_POLL_TIMEOUT),
+                )
                 .await
             {
                 Ok(Response::HasPolicyVersion(true)) => return true,

@@ -545,7 +545,9 @@ impl Dispatcher {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
             Request::Poll(poll) => ranges::queue_watch_poll(&self.store, ReplyTo::Local(reply), poll),
             Request::KnowsWatchTokenIssuer(issuer) => drop(reply.send(self.knows_issuer(issuer))),
-            Request::HasPolicyVersion(stamp) => drop(reply.send(Response::HasPolicyVersion(self.users.knows_policy(stamp)))),
+            Request::HasPolicyVersion(stamp) => {
+                drop(reply.send(Response::HasPolicyVersion(self.users.knows_policy(stamp))))
+            }
             Request::Routes => drop(reply.send(self.routes())),
             Request::Disk(request) => self.disk_requests.handle_request(ReplyTo::Local(reply), request),
             Request::HealthReport => self.health_reporter.handle_request(ReplyTo::Local(reply)),
@@ -572,9 +574,13 @@ impl Dispatcher {
                 }
             }
             Request::LongLocks => drop(reply.send(Response::LongLocks(self.transactions.local_long_locks()))),
-            Request::ConsistentSnapshot(snapshot, step) => {
-                transactions::step_consistent_snapshot(&self.context, &self.store, ReplyTo::Local(reply), snapshot, step)
-            }
+            Request::ConsistentSnapshot(snapshot, step) => transactions::step_consistent_snapshot(
+                &self.context,
+                &self.store,
+                ReplyTo::Local(reply),
+                snapshot,
+                step,
+            ),
             Request::GetDataDirVersion | Request::RecordDataDirVersion => {
                 drop(reply.send(Response::DataDirVersion(None)))
             }

@@ -104,8 +104,11 @@ impl FencingGate {
             Disposition::Drop => {}
             Disposition::Exit(fence_reason) => {
                 // A full queue means that the node is already exiting.
-                let _ =
-                    self.context.fatal.try_send(fencing_errors::fenced_error(&self.context.config, fence_reason, &name()));
+                let _ = self.context.fatal.try_send(fencing_errors::fenced_error(
+                    &self.context.config,
+                    fence_reason,
+                    &name(),
+                ));
             }
         }
         deliverable

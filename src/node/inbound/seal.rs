@@ -37,6 +37,10 @@ impl Seal {
         let address_book = lock(&self.address_book);
         !address_book.members.is_empty()
             && address_book.stores.values().all(|store| store.node == self.node || store.state.is_gone())
-            && address_book.members.iter().chain(&self.discovered.borrow().members).all(|member| member.node == self.node)
+            && address_book
+                .members
+                .iter()
+                .chain(&self.discovered.borrow().members)
+                .all(|member| member.node == self.node)
     }
 }

@@ -45,7 +45,8 @@ async fn wait_until_replicated(context: &Context) {
     loop {
         if let Some(settings) = context.router.known_settings().filter(|_| !context.router.store().is_none()) {
             let status = context.router.status().await;
-            let Some(shortfall) = replication_shortfall(&status, context.config.peers.len(), settings.max_replicas) else {
+            let Some(shortfall) = replication_shortfall(&status, context.config.peers.len(), settings.max_replicas)
+            else {
                 return;
             };
             planted!(WriteUnreplicated, return);

@@ -211,7 +211,9 @@ impl ProphetTask {
             match self.try_to_join(engine, &mut members).await? {
                 JoinOutcome::Joined => return Ok(true),
                 JoinOutcome::Refused { is_removed: true, .. } => return Ok(false),
-                JoinOutcome::RetryLater(reason) | JoinOutcome::Refused { reason, .. } => self.report_wait(reason, &mut logged),
+                JoinOutcome::RetryLater(reason) | JoinOutcome::Refused { reason, .. } => {
+                    self.report_wait(reason, &mut logged)
+                }
             }
             self.listen_for_members(inbox, &mut members).await?;
         }
@@ -231,15 +233,22 @@ impl ProphetTask {
                     log::info!(%cluster, %id, "joined Prophet");
                     return self.become_member(cluster, id).await.map(|()| JoinOutcome::Joined);
                 }
-                Some(JoinReply::Refused(reason)) => return Ok(JoinOutcome::Refused { address, reason, is_removed: false }),
-                Some(JoinReply::Removed(reason)) => return Ok(JoinOutcome::Refused { address, reason, is_removed: true }),
+                Some(JoinReply::Refused(reason)) => {
+                    return Ok(JoinOutcome::Refused { address, reason, is_removed: false });
+                }
+                Some(JoinReply::Removed(reason)) => {
+                    return Ok(JoinOutcome::Refused { address, reason, is_removed: true });
+                }
                 Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
-                Some(JoinReply::RetryLater(reason)) => _ = retry_reason.get_or_insert(format!("{address} asks it to retry later: {reason}")),
+                Some(JoinReply::RetryLater(reason)) => {
+                    _ = retry_reason.get_or_insert(format!("{address} asks it to retry later: {reason}"))
+                }
                 Some(JoinReply::NotLeader(_)) | None => {}
             }
         }
         Ok(JoinOutcome::RetryLater(
-            retry_reason.unwrap_or_else(|| format!("it is trying to join, but no leader of Prophet answers at {members:?}")),
+            retry_reason
+                .unwrap_or_else(|| format!("it is trying to join, but no leader of Prophet answers at {members:?}")),
         ))
     }
 

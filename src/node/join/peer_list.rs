@@ -118,7 +118,8 @@ pub(super) fn decide(host: &str, peers: &[String], responses: &[PeerPollResult])
         BootstrapDespiteSilentPeer,
         return if peers[0] == host { BootstrapDecision::Bootstrap } else { BootstrapDecision::Join }
     );
-    let silent: Vec<_> = responses.iter().filter_map(|response| response.as_ref().err()).map(Error::to_string).collect();
+    let silent: Vec<_> =
+        responses.iter().filter_map(|response| response.as_ref().err()).map(Error::to_string).collect();
     if !silent.is_empty() {
         return wait(silent.join(", and "));
     }

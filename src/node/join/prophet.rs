@@ -23,7 +23,7 @@ use crate::{
         fencing_errors,
     },
     driver::{
-        drive::{DrivenMachine, DriverSetup, CycleOutput, drive},
+        drive::{CycleOutput, DrivenMachine, DriverSetup, drive},
         flusher::Flusher,
         inboxes::Inbox,
         mailbox::ProphetMailbox,

@@ -61,7 +61,10 @@ pub(crate) async fn save_fence_reason(context: &Context, error: &NodeError) {
     }
     let saved = within(&context.env, SAVE_TIMEOUT, context.save_fencing_state()).await;
     if !matches!(saved, Some(Ok(()))) {
-        log::warn!(?saved, "failed to record in the data folder that it is barred from the cluster: do not start this node with it again");
+        log::warn!(
+            ?saved,
+            "failed to record in the data folder that it is barred from the cluster: do not start this node with it again"
+        );
     }
 }
 
@@ -139,8 +142,7 @@ async fn check_with_peer(
             // Wait before letting the peer record this version. Another store may still report that this data directory
             // is a stale copy, and the peer would then reject the original.
             may_start.raised().await;
-            let is_recorded =
-                rpc.call(Channel::Client, &address, Request::RecordDataDirVersion, timeout).await.is_ok();
+            let is_recorded = rpc.call(Channel::Client, &address, Request::RecordDataDirVersion, timeout).await.is_ok();
             // Retry if the wrong node responded, because the intended one may be the only node that knows a later
             // version.
             if is_recorded && !peers.reaches_wrong_node(&context.address_book(), Channel::Client, &address) {

@@ -127,8 +127,11 @@ impl UsageTracker {
     #[inline]
     pub fn count(&self, now: Instant, names: [&[u8]; 3], bytes: u64, shard: impl FnOnce() -> Option<ShardId>) {
         let number = self.period_requests.fetch_add(1, Relaxed);
-        let stride =
-            if bytes >= LARGE_REQUEST_BYTES { 1 } else { (number / UNSAMPLED_REQUESTS_PER_PERIOD + 1).min(SAMPLING_STRIDE_MAX) };
+        let stride = if bytes >= LARGE_REQUEST_BYTES {
+            1
+        } else {
+            (number / UNSAMPLED_REQUESTS_PER_PERIOD + 1).min(SAMPLING_STRIDE_MAX)
+        };
         // Sample by a hash of the number. Taking every n-th request would always miss some of the clients that strictly
         // alternate.
         if (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32).is_multiple_of(stride) {

@@ -126,8 +126,11 @@ fn host_name(header: &HeaderValue) -> String {
 }
 
 fn forbidden(reason: &str) -> Response {
-    let body =
-        format!(r#"{{"key":"","error":{},"code":{}}}"#, serde_json::json!(reason), serde_json::json!(ErrorCode::Denied));
+    let body = format!(
+        r#"{{"key":"","error":{},"code":{}}}"#,
+        serde_json::json!(reason),
+        serde_json::json!(ErrorCode::Denied)
+    );
     let response = Response::builder().status(StatusCode::FORBIDDEN).header(header::CONTENT_TYPE, "application/json");
     response.body(Body::from(body)).expect("the status and the header are valid")
 }

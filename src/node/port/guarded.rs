@@ -161,7 +161,10 @@ impl GuardedStream {
         let (_, timer) = self.stall_timer.get_or_insert_with(|| (step, self.env.sleep(self.stall_timeout).boxed()));
         ready!(timer.poll_unpin(context));
         self.stall_timer = None;
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the rest of a request (limits.header-timeout)")))
+        Poll::Ready(Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "timed out waiting for the rest of a request (limits.header-timeout)",
+        )))
     }
 
     /// Returns whether the client has closed its side. Reads ahead of the protocol to detect the EOF.

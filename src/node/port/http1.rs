@@ -13,7 +13,11 @@ use std::{
 use axum_core::{body::Body, extract::Request, response::Response};
 use futures_util::future::{BoxFuture, FutureExt};
 use http::{HeaderValue, Method, StatusCode, Version, header};
-use hyper::{body::{Body as _, Incoming}, server::conn::http1, service::service_fn};
+use hyper::{
+    body::{Body as _, Incoming},
+    server::conn::http1,
+    service::service_fn,
+};
 use hyper_util::rt::TokioIo;
 use matrixkv_base::{config::Limits, log, mutex::lock};
 use matrixkv_env::{ByteStream, Platform, within};
@@ -198,7 +202,8 @@ impl<H: Handler> Http1Connection<'_, H> {
         let is_read = matches!(head.method, Method::GET | Method::HEAD);
         let supports_chunked = head.version != Version::HTTP_10;
         let connection_header = head.headers.get(header::CONNECTION);
-        let wants_keep_alive = connection_header.is_some_and(|connection_header| connection_header.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
+        let wants_keep_alive = connection_header
+            .is_some_and(|connection_header| connection_header.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
         // A client that sends `Expect` waits for `100 Continue` before it transmits the body. Do not drain such a body
         // later: reading it would send `100 Continue`, and the client would transmit it for nothing.
         let expects_continue = head.headers.contains_key(header::EXPECT);
@@ -252,7 +257,8 @@ impl<H: Handler> Http1Connection<'_, H> {
         }
         forbid_embedding(response.headers_mut());
         if let Some(takeover) = response.extensions_mut().remove() {
-            self.takeover.get_or_init(|| (takeover, encode_response_head(&response, supports_chunked), supports_chunked));
+            self.takeover
+                .get_or_init(|| (takeover, encode_response_head(&response, supports_chunked), supports_chunked));
             return pending().await;
         }
         response

@@ -73,7 +73,12 @@ impl ConnectionLimiter {
             counts.per_client.insert(from.to_owned(), client_count + 1);
             return Some((ConnectionPermit(open.clone(), Some(from.to_owned())), None));
         }
-        log::warn!(from, client_count, all = counts.total, "too many connections; serving only health probes on this one");
+        log::warn!(
+            from,
+            client_count,
+            all = counts.total,
+            "too many connections; serving only health probes on this one"
+        );
         // Evict the oldest of the connections that were accepted beyond the limits. Otherwise client pools that connect
         // before they have a request would hold all the slots that are meant for health probes.
         if counts.evictions.len() >= spare_max / 2 {

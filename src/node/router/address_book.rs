@@ -8,7 +8,7 @@ use matrixkv_base::{
     log,
     stored::saved_versions::SavedVersions,
     types::{ClusterVersion, NodeToken, ShardRoute, StoreId},
-    wire::{MemberInfo, StoreInfo, StoreHeartbeatResponse},
+    wire::{MemberInfo, StoreHeartbeatResponse, StoreInfo},
 };
 use matrixkv_env::Channel;
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,10 @@ pub struct AddressBook {
 
 impl AddressBook {
     /// Updates stores, members and settings from Prophet's response to a store heartbeat.
-    pub fn apply_heartbeat_response(&mut self, StoreHeartbeatResponse { stores, members, settings, .. }: &StoreHeartbeatResponse) {
+    pub fn apply_heartbeat_response(
+        &mut self,
+        StoreHeartbeatResponse { stores, members, settings, .. }: &StoreHeartbeatResponse,
+    ) {
         self.update_from_prophet(stores.clone(), members.clone());
         self.settings = Some(ClusterSettings::clone(settings));
     }

@@ -138,7 +138,10 @@ impl AdmissionControl {
                 queue.in_flight_bytes,
                 queue.budget
             );
-            invariant!(queue.in_flight_bytes > 0 || queue.waiting.is_empty(), "requests are waiting in an admission queue with nothing in flight");
+            invariant!(
+                queue.in_flight_bytes > 0 || queue.waiting.is_empty(),
+                "requests are waiting in an admission queue with nothing in flight"
+            );
             // Forget the senders whose last request finishes before `virtual_time`. Their next request starts at
             // `virtual_time` anyway, exactly like that of a new sender.
             if queue.finish_tags.len() > 2 * queue.waiting.len() {
@@ -193,7 +196,8 @@ impl Router {
         }
         probe!(Overload, "a costly request waits for its turn");
         let kinds = if queue_key.1 { "scans" } else { "long writes" };
-        let refusal = || Error::new(Cause::Overloaded, format!("overloaded: too many {kinds} wait for {}", queue_key.0));
+        let refusal =
+            || Error::new(Cause::Overloaded, format!("overloaded: too many {kinds} wait for {}", queue_key.0));
         within(&self.env, ADMISSION_WAIT_MAX.min(remaining / 2), permit).await.and_then(Result::ok).ok_or_else(refusal)
     }
 }

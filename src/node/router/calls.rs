@@ -57,7 +57,9 @@ pub fn expect_found(response: OpResult) -> Result<Option<Found>, Error> {
 
 /// Extracts the result of a write. Any other type of response is an error with an unknown outcome.
 pub fn expect_written(response: OpResult) -> Result<Written, Error> {
-    let OpResult::Written(written) = response else { return Err(Error::unexpected_reply("a write").may_have_happened()) };
+    let OpResult::Written(written) = response else {
+        return Err(Error::unexpected_reply("a write").may_have_happened());
+    };
     Ok(written)
 }
 

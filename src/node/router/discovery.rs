@@ -96,12 +96,18 @@ async fn get(env: &Platform, url: &str, path: &str, timeout: Duration) -> Result
         let mut connection = Connection::open(env, &address).await?;
         connection.request("GET", path, &[]).await
     };
-    within(env, timeout, request).await.ok_or_else(|| unavailable("no answer in time"))?.map_err(|error| unavailable(error.to_string()))
+    within(env, timeout, request)
+        .await
+        .ok_or_else(|| unavailable("no answer in time"))?
+        .map_err(|error| unavailable(error.to_string()))
 }
 
 fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, Error> {
     if response.status != 200 {
-        return Err(unavailable(format!("{:.400}", reason(response.status, &response.body).escape_debug().to_string())));
+        return Err(unavailable(format!(
+            "{:.400}",
+            reason(response.status, &response.body).escape_debug().to_string()
+        )));
     }
     serde_json::from_slice(&response.body).map_err(|error| unavailable(error.to_string()))
 }

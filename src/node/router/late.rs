@@ -116,8 +116,10 @@ impl Router {
                 if has_one_replica {
                     self.refresh_routes();
                 }
-                let mut hedged =
-                    RetryState { late_attempt_store: retry_state.late_attempt_store.or(Some(store)), ..retry_state.hedged(error) };
+                let mut hedged = RetryState {
+                    late_attempt_store: retry_state.late_attempt_store.or(Some(store)),
+                    ..retry_state.hedged(error)
+                };
                 let outcome = self.retry_loop(op, deadline, Duration::MAX, &mut hedged).await;
                 if outcome.is_ok() && hedged.store != store {
                     lock(&self.state).slow_read_store = Some((store, self.env.now() + SLOW_STORE_AVOID_TIME));

@@ -326,7 +326,9 @@ impl Router {
             return Ok(());
         }
         let reason = format!("this request needs {version}, and the cluster has {}", known.0);
-        let reason = format!("{reason}; the cluster version rises when all nodes run a newer build, and none holds the upgrade open");
+        let reason = format!(
+            "{reason}; the cluster version rises when all nodes run a newer build, and none holds the upgrade open"
+        );
         Err(Error::new(Cause::NeedsVersion { needed: version }, reason))
     }
 
@@ -387,14 +389,17 @@ impl Router {
         }
         let started_at = self.env.now();
         let mut retry_state = RetryState::new(origin, started_at);
-        let result = self.retry_loop(&op, deadline.unwrap_or(started_at + self.deadline), retry_time, &mut retry_state).await;
+        let result =
+            self.retry_loop(&op, deadline.unwrap_or(started_at + self.deadline), retry_time, &mut retry_state).await;
         buggify!(Routing, "request-answer-late", result);
         Self::buggify_response(&op)?;
         self.log_if_slow(&op, &retry_state);
         if result.is_ok() {
             self.node_status.record_success();
         }
-        result.map(|response| (response, retry_state.attempts)).map_err(|error| error.after_attempts(retry_state.attempts))
+        result
+            .map(|response| (response, retry_state.attempts))
+            .map_err(|error| error.after_attempts(retry_state.attempts))
     }
 
     async fn retry_loop(
@@ -433,7 +438,9 @@ impl Router {
                 AttemptOutcome::Done(value) => return Ok(value),
                 AttemptOutcome::Failed(error) => return Err(error),
                 AttemptOutcome::Hedged(result) => return result,
-                AttemptOutcome::RetryNow(reason) if !(retry_state.retry_count + 1).is_multiple_of(ATTEMPTS_PER_BACKOFF) => {
+                AttemptOutcome::RetryNow(reason)
+                    if !(retry_state.retry_count + 1).is_multiple_of(ATTEMPTS_PER_BACKOFF) =>
+                {
                     retry_state.last_error = Some(reason)
                 }
                 AttemptOutcome::DiskFull(reason) if now.since(retry_state.started_at) >= FULL_DISK_WAIT => {
@@ -455,13 +462,22 @@ impl Router {
 
     /// Sends `op` to one replica. If all replicas of the shard have failed, this also refreshes the routes, because the
     /// cached route may list only replicas that have since moved.
-    async fn attempt(&self, op: &Op, retry_state: &mut RetryState, now: Instant, remaining: Duration) -> AttemptOutcome {
+    async fn attempt(
+        &self,
+        op: &Op,
+        retry_state: &mut RetryState,
+        now: Instant,
+        remaining: Duration,
+    ) -> AttemptOutcome {
         let Some((route, peer, address, recency)) = self.choose_replica(op, retry_state, now) else {
             self.refresh_routes();
             return AttemptOutcome::RetryAfterBackoff(unavailable("no route to the key's shard is known"));
         };
-        let remaining =
-            if recency.needs_ping(op) { Box::pin(self.ping(op, peer.store, &address, remaining)).await } else { Some(remaining) };
+        let remaining = if recency.needs_ping(op) {
+            Box::pin(self.ping(op, peer.store, &address, remaining)).await
+        } else {
+            Some(remaining)
+        };
         let outcome = match remaining {
             Some(remaining) => self.try_peer(op, &route, peer, &address, retry_state, remaining).await,
             // Skip the backoff on the first retry. A scan meets the same unresponsive store in one shard after another,
@@ -471,7 +487,9 @@ impl Router {
             }
             None => AttemptOutcome::RetryAfterBackoff(self.on_no_response(&route, peer.store)),
         };
-        if recency != ResponseRecency::JustNow && matches!(outcome, AttemptOutcome::Done(_) | AttemptOutcome::RetryNow(_)) {
+        if recency != ResponseRecency::JustNow
+            && matches!(outcome, AttemptOutcome::Done(_) | AttemptOutcome::RetryNow(_))
+        {
             lock(&self.state).last_responses.record(peer.store, now);
         }
         if matches!(outcome, AttemptOutcome::Done(_)) {
@@ -534,7 +552,8 @@ impl Router {
             let started_at = self.env.now();
             let admitted = Box::pin(self.admit((peer.store, op.is_read()), retry_state.origin, cost, remaining)).await;
             now = self.env.now();
-            (retry_state.queue_time, remaining) = (now.since(started_at), remaining.saturating_sub(now.since(started_at)));
+            (retry_state.queue_time, remaining) =
+                (now.since(started_at), remaining.saturating_sub(now.since(started_at)));
             match admitted {
                 Ok(admitted) => permit = Some(admitted),
                 Err(error) => return AttemptOutcome::Failed(error),
@@ -714,13 +733,18 @@ impl Router {
         let route = state.cache.find_before_arc(op.key())?.clone();
         let holder = holder.and_then(|store| {
             let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
-            route.shard.peer_on(store).copied().or((retry_state.retry_count < FORMER_EXPORT_STORE_ATTEMPTS).then_some(former))
+            route
+                .shard
+                .peer_on(store)
+                .copied()
+                .or((retry_state.retry_count < FORMER_EXPORT_STORE_ATTEMPTS).then_some(former))
         });
         let usual = self.local_voter_for_read(&state, &route, op, now).or(route.leader);
-        let peer = match holder.or_else(|| state.alternative_read_replica(&route, usual, op, retry_state, now)).or(usual) {
-            Some(peer) => peer,
-            None => state.rotation.next(&route.shard.peers, retry_state.retry_count, now)?,
-        };
+        let peer =
+            match holder.or_else(|| state.alternative_read_replica(&route, usual, op, retry_state, now)).or(usual) {
+                Some(peer) => peer,
+                None => state.rotation.next(&route.shard.peers, retry_state.retry_count, now)?,
+            };
         let recency = match state.last_responses.recency(peer.store, now) {
             ResponseRecency::Recently | ResponseRecency::LongAgo
                 if self.seems_unresponsive(&state, peer.store, now) =>
@@ -738,5 +762,9 @@ impl Router {
 /// Decides how to continue after a write with an unknown outcome: retry if it is idempotent, and fail otherwise.
 fn on_unknown_outcome(op: &Op, error: Error) -> AttemptOutcome {
     planted!(RetryUnknown, return AttemptOutcome::RetryAfterBackoff(error));
-    if op.is_idempotent() { AttemptOutcome::RetryUnknown(error) } else { AttemptOutcome::Failed(error.may_have_happened()) }
+    if op.is_idempotent() {
+        AttemptOutcome::RetryUnknown(error)
+    } else {
+        AttemptOutcome::Failed(error.may_have_happened())
+    }
 }

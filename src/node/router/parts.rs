@@ -61,7 +61,8 @@ impl Router {
         revision_need: RevisionRequirement,
     ) -> Result<ScanPart, Error> {
         let PageRequest { range, order, rows_max, bytes_max, detail } = request;
-        let is_verifiable = revision_need != RevisionRequirement::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
+        let is_verifiable =
+            revision_need != RevisionRequirement::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
         let mut requested = range.clone();
         loop {
             if order == Order::Descending {

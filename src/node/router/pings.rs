@@ -92,7 +92,8 @@ impl Router {
             let ping_state = state.pings.0.entry(store).or_default();
             ping_state.last_ping = Some((started_at, false));
             if let Ok(response) = response {
-                ping_state.last_stalled_at = if response == Response::Stalled { Some(now) } else { ping_state.last_stalled_at };
+                ping_state.last_stalled_at =
+                    if response == Response::Stalled { Some(now) } else { ping_state.last_stalled_at };
                 (ping_state.no_response_since, ping_state.last_response_at) = (None, now);
                 ping_state.round_trips.add(now, now.since(started_at));
             }

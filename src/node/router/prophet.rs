@@ -140,7 +140,8 @@ impl ProphetClient {
                         CallError::NotSent => format!("Prophet at {address} cannot be reached"),
                         CallError::Lost => format!("Prophet at {address} does not answer"),
                     };
-                    reason.extend(self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")));
+                    reason
+                        .extend(self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")));
                     let is_unknown = request.changes_cluster() && matches!(error, CallError::Lost);
                     planted!(RepeatUnknownCommand, let is_unknown = false);
                     if is_unknown {
@@ -153,7 +154,9 @@ impl ProphetClient {
         self.set_leader(None);
         // Members may have moved since the address book was written.
         let _ = self.discover().await;
-        Err(prophet_unavailable(self.quorum_loss_message().map_or(reason.clone(), |cause| format!("{cause}: {reason}"))))
+        Err(prophet_unavailable(
+            self.quorum_loss_message().map_or(reason.clone(), |cause| format!("{cause}: {reason}")),
+        ))
     }
 
     /// Returns an error message if a quorum of Prophet's members is unreachable. The error from the last member tried
@@ -199,7 +202,9 @@ let names = names.join(", ");
             self.adapt_timeout(started_at, timeout);
             match response {
                 Ok(found) if found.members.is_empty() => reason = format!("{url} is not a member yet"),
-                Ok(found) if self.is_led_by_removed_or_lost_store(&found) => reason = format!("the leader of {url} was given up"),
+                Ok(found) if self.is_led_by_removed_or_lost_store(&found) => {
+                    reason = format!("the leader of {url} was given up")
+                }
                 Ok(found) if cluster.is_none() || found.cluster == cluster => {
                     cluster = found.cluster;
                     first.get_or_insert(found);

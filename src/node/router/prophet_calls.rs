@@ -30,7 +30,11 @@ impl Router {
 
     /// Sends `request` to Prophet's leader and extracts the result with `extract`, which returns `None` for a reply of
     /// the wrong type.
-    async fn call_prophet<T>(&self, request: ProphetRequest, extract: fn(ProphetReply) -> Option<T>) -> Result<T, Error> {
+    async fn call_prophet<T>(
+        &self,
+        request: ProphetRequest,
+        extract: fn(ProphetReply) -> Option<T>,
+    ) -> Result<T, Error> {
         let reply = self.send_to_prophet(request).await?;
         extract(reply).ok_or_else(|| Error::unexpected_reply("a request to Prophet"))
     }

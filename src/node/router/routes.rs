@@ -117,7 +117,10 @@ impl RouteCache {
             "cached routes overlap after inserting the route of {}",
             route.shard.id
         );
-        invariant!(self.start_keys.len() == self.routes.len(), "the route cache's indexes by shard and by key disagree");
+        invariant!(
+            self.start_keys.len() == self.routes.len(),
+            "the route cache's indexes by shard and by key disagree"
+        );
         true
     }
 

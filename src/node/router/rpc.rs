@@ -178,7 +178,8 @@ impl Rpc {
         }
         let call = CallId(self.next_call_id.fetch_add(1, Ordering::Relaxed));
         let (response_sender, receiver) = oneshot::channel();
-        let pending_call = PendingCall { channel, address: address.to_owned(), is_write: request.is_write(), response_sender };
+        let pending_call =
+            PendingCall { channel, address: address.to_owned(), is_write: request.is_write(), response_sender };
         self.lock().calls.insert(call, pending_call);
         let guard = PendingCallGuard { rpc: self, channel, address, call };
         self.network.send(channel, address, Body::Request { call, request });

@@ -156,7 +156,8 @@ impl NodeStatus {
 
     /// Starts rejecting writes because the new cluster is not replicated yet. `shortfall` describes what is missing.
     pub fn refuse_writes(&self, shortfall: &str) {
-        *lock(&self.why_writes_refused) = Some(format!("the cluster takes writes once it is replicated, and {shortfall}"));
+        *lock(&self.why_writes_refused) =
+            Some(format!("the cluster takes writes once it is replicated, and {shortfall}"));
         self.is_starting.store(true, Relaxed);
     }
 

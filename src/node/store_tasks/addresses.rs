@@ -6,7 +6,7 @@
 use matrixkv_base::{
     planted,
     probe::probe,
-    wire::{Body, ProphetReply, ProphetRequest, OperatorCommand, ShardStep, StoreInfo},
+    wire::{Body, OperatorCommand, ProphetReply, ProphetRequest, ShardStep, StoreInfo},
 };
 use matrixkv_env::{Identity, ReplyPath};
 

@@ -72,7 +72,9 @@ impl HeartbeatClient {
                 self.context.config.prophet.prophet_node && self.context.identity.get().cluster.is_none();
             if let (Err(reason), false) = (&response, has_other_reason) {
                 let hint = peer_list::not_a_member_hint(&self.context.config).unwrap_or_default();
-                self.context.status().set_why_not_joined(&format!("it cannot register with Prophet yet: {reason}{hint}"));
+                self.context
+                    .status()
+                    .set_why_not_joined(&format!("it cannot register with Prophet yet: {reason}{hint}"));
             }
             match response {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
@@ -106,7 +108,10 @@ impl HeartbeatClient {
                 Ok(other) => log::warn!(?other, "Prophet sent a reply of an unexpected type"),
                 Err(reason) if self.context.env.now() >= warn_at => {
                     let hint = peer_list::not_a_member_hint(&self.context.config).unwrap_or_default();
-                    log::warn!(reason = reason.to_string(), "this node cannot register with Prophet yet, and keeps trying{hint}");
+                    log::warn!(
+                        reason = reason.to_string(),
+                        "this node cannot register with Prophet yet, and keeps trying{hint}"
+                    );
                     warn_at = self.context.env.now() + WARNING_INTERVAL;
                 }
                 Err(reason) => log::debug!(reason = reason.to_string(), "not registered yet"),
@@ -195,7 +200,10 @@ impl HeartbeatClient {
                 match &response {
                     Ok(_) => log::info!("Prophet answers again"),
                     Err(reason) => {
-                        log::warn!(reason = reason.to_string(), "Prophet does not answer: data are served, and nothing is repaired or moved")
+                        log::warn!(
+                            reason = reason.to_string(),
+                            "Prophet does not answer: data are served, and nothing is repaired or moved"
+                        )
                     }
                 }
             }
@@ -326,7 +334,8 @@ impl HeartbeatClient {
                     self.store.send(store::Input::BoundaryOrders(orders));
                 }
                 ProphetQuery::SplitIds { shard, replicas } => {
-                    let response = self.context.router.prophet().call(ProphetRequest::SplitIds { shard, replicas }).await;
+                    let response =
+                        self.context.router.prophet().call(ProphetRequest::SplitIds { shard, replicas }).await;
                     let ids = match response {
                         Ok(ProphetReply::SplitIds { shard, replicas }) => Some((shard, replicas)),
                         _ => None,

@@ -23,7 +23,7 @@ use crate::{
     corruption::{contacts, disk_requests::DiskRequestHandler, disk_state::DiskState, repair, scrub},
     data::{data_dir::STORE_FILE, fencing_errors},
     driver::{
-        drive::{DrivenMachine, DriverSetup, CycleOutput, drive},
+        drive::{CycleOutput, DrivenMachine, DriverSetup, drive},
         flusher::Flusher,
     },
     monitor::{condition, health_report::HealthReporter},

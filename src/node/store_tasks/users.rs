@@ -145,7 +145,10 @@ impl PolicySync {
 
     /// Persists `policy`, and returns its users.
     async fn persist_policy(&self, policy: Policy) -> Result<Vec<User>, NodeError> {
-        invariant!(self.policy().is_none_or(|known| known.stamp <= policy.stamp), "users and settings reverted to an older version");
+        invariant!(
+            self.policy().is_none_or(|known| known.stamp <= policy.stamp),
+            "users and settings reverted to an older version"
+        );
         // Store the policy in memory before the write. This node is about to enforce it, so a recovery of Prophet that
         // queries the node during the write must receive it.
         *self.policy.lock().expect("lock poisoned") = Some(policy.clone());

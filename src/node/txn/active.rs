@@ -49,7 +49,10 @@ impl ActiveAttempts {
         loop {
             self.last_number += 1;
             let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
-            invariant!(self.in_progress.last() < Some(&id.number), "the number of attempt {id} is not above all earlier ones");
+            invariant!(
+                self.in_progress.last() < Some(&id.number),
+                "the number of attempt {id} is not above all earlier ones"
+            );
             // The zero byte keeps the primary lock in the key's shard. Without it, a shard boundary at `count 2` would
             // separate the key `count` from its primary locks.
             let name = format!("\0!txn.{id}");

@@ -115,7 +115,8 @@ impl Transactions {
         reading.bytes_max = reading.bytes_max.min(bytes_max);
         let has_time = wants_time && self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
         let op = if has_time { TxnOp::ReadWithTime } else { TxnOp::Read };
-        let observed = self.gather(&mut reading, op, |_, _| {}).await?.map_err(|_| unexpected_reply().mark_not_done())?;
+        let observed =
+            self.gather(&mut reading, op, |_, _| {}).await?.map_err(|_| unexpected_reply().mark_not_done())?;
         Ok(UnlockedRead { key_states: observed, is_atomic: reading.requests_sent <= 1 })
     }
 
@@ -219,7 +220,9 @@ impl Transactions {
     ) -> Result<Option<(LockedAttempt, Vec<ObservedKey>)>, Error> {
         let mut attempt = self.begin_attempt(plan.uses, index, self.limits.key_bytes_max);
         let (gathered, memory) = self.try_to_lock(&mut attempt, others, plan, true).await?;
-        Ok(gathered.ok().map(|observed| (LockedAttempt { attempt, deadline: plan.deadline, _memory: memory }, observed)))
+        Ok(gathered
+            .ok()
+            .map(|observed| (LockedAttempt { attempt, deadline: plan.deadline, _memory: memory }, observed)))
     }
 
     /// Waits until the transactions that currently lock any of the keys have finished, by sending each shard a
@@ -370,7 +373,10 @@ impl Transactions {
             };
             stop = stop.or(stop_reason);
         }
-        invariant!(stop.is_some() || all.iter().all(Option::is_some), "a transaction continues without having read all its keys");
+        invariant!(
+            stop.is_some() || all.iter().all(Option::is_some),
+            "a transaction continues without having read all its keys"
+        );
         invariant!(
             stop.is_some()
                 || gathering.memory.size() + UNCHARGED_READ_BYTES

@@ -145,7 +145,11 @@ impl Transactions {
         let mut program = program.clone();
         program.deduct_wait(self.millis_since_prepared(txn));
         let result = self.send_commit(secondary.attempt, program, locked, deadline).await?;
-        probe!(Transactions, result.is_some() && commit_range.start > 0, "the shard of a later, hot key commits a transaction");
+        probe!(
+            Transactions,
+            result.is_some() && commit_range.start > 0,
+            "the shard of a later, hot key commits a transaction"
+        );
         Ok(result.map_or(FastPathOutcome::Conflict, FastPathOutcome::Done))
     }
 

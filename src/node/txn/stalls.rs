@@ -70,9 +70,13 @@ impl StallDetector {
         let env = self.router.env();
         loop {
             env.sleep(STALL_CHECK_INTERVAL).await;
-            if within(env, self.router.rpc().extend_timeout(SHARD_TIMEOUT), Box::pin(self.wait_for_leader(key, deadline)))
-                .await
-                .is_none()
+            if within(
+                env,
+                self.router.rpc().extend_timeout(SHARD_TIMEOUT),
+                Box::pin(self.wait_for_leader(key, deadline)),
+            )
+            .await
+            .is_none()
             {
                 return self.mark_down(key);
             }

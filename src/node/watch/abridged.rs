@@ -132,7 +132,8 @@ impl AbridgedToken {
         let abridged: AbridgedToken = postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Corrupt)?;
         let AbridgedToken { cluster, has_initial_list, is_listing, .. } = abridged;
         let start = abridged.start.clone();
-        let end = [start.get(..abridged.end_shared_prefix_len).ok_or(BadToken::Corrupt)?, &abridged.end_suffix].concat();
+        let end =
+            [start.get(..abridged.end_shared_prefix_len).ok_or(BadToken::Corrupt)?, &abridged.end_suffix].concat();
         let is_empty = !end.is_empty() && end <= start;
         if is_empty || is_listing && !has_initial_list || abridged.revisions.len() != abridged.boundaries.len() + 1 {
             return Err(BadToken::Corrupt);
@@ -171,7 +172,8 @@ impl AbridgedToken {
         // Mark the unreadable ranges as unwatched only if the user's permissions are unchanged. Otherwise some of those
         // keys may have been watched, so they keep their position and must pass the permission check.
         if self.unwatched_digest == digest(unwatched(&current_spans, &token.start, &token.end)) {
-            unwatched(&current_spans, &token.start, &token.end).for_each(|(start, end, position)| spans.set(start, end, position));
+            unwatched(&current_spans, &token.start, &token.end)
+                .for_each(|(start, end, position)| spans.set(start, end, position));
         }
         spans
     }

@@ -45,7 +45,8 @@ impl Watches {
         if is_reserved && let Some(hidden) = part_in_reserved(&whole) {
             token.spans.set(&hidden.start, &hidden.end, Some(UNWATCHED_REVISION));
         }
-        let ranges = merge_adjacent(matching_ranges(&token.spans, &whole, |position| position != Some(UNWATCHED_REVISION)));
+        let ranges =
+            merge_adjacent(matching_ranges(&token.spans, &whole, |position| position != Some(UNWATCHED_REVISION)));
         require_readable(caller, &ranges)?;
         let mut permit = WatcherPermit::acquire(self, &subscriber)?;
         let (subscription, current, feed_positions) = self.feeds.subscribe(ranges).await?;
@@ -58,7 +59,9 @@ impl Watches {
         if let Some(issuer) = issuer
             && !self.find_issuer(issuer).await
         {
-            for keys in matching_ranges(&token.spans, &whole, |position| position.is_some_and(|position| position != UNWATCHED_REVISION)) {
+            for keys in matching_ranges(&token.spans, &whole, |position| {
+                position.is_some_and(|position| position != UNWATCHED_REVISION)
+            }) {
                 token.spans.set(&keys.start, &keys.end, Some(LOST_REVISION));
             }
         }
@@ -76,7 +79,9 @@ impl Watches {
             }
             // A recovery from quorum loss may have rolled back writes that the watcher has already seen.
             for Span { range, revision } in &current {
-                cursor.send_read_again(range, *revision, |position| position > *revision && position != UNWATCHED_REVISION);
+                cursor.send_read_again(range, *revision, |position| {
+                    position > *revision && position != UNWATCHED_REVISION
+                });
             }
             cursor.finish_list_if_complete();
         }

@@ -131,7 +131,9 @@ impl WatchCursor {
     pub fn needs_catch_up(&mut self) -> bool {
         let spans = &self.token.spans;
         let is_reached = |Span { range, revision }: &mut Span| {
-            spans.within(&range.start, &range.end).all(|(.., position)| position.is_none_or(|position| position >= *revision))
+            spans
+                .within(&range.start, &range.end)
+                .all(|(.., position)| position.is_none_or(|position| position >= *revision))
         };
         while self.catch_up_targets.pop_if(is_reached).is_some() {}
         if self.catch_up_targets.is_empty() {
@@ -336,7 +338,8 @@ impl WatchCursor {
     fn put_id(&mut self, is_short: bool) {
         let whole = self.token.encode();
         let is_long_list = self.token.is_listing && !is_short;
-        let Some(is_shard_boundary) = self.is_shard_boundary.as_deref().filter(|_| is_long_list || whole.len() > ID_BYTES_MAX)
+        let Some(is_shard_boundary) =
+            self.is_shard_boundary.as_deref().filter(|_| is_long_list || whole.len() > ID_BYTES_MAX)
         else {
             return self.output.put_line("id", &whole);
         };

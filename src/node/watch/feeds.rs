@@ -143,7 +143,8 @@ impl ChangeFeed {
             Ok(current) => {
                 // A revision decreases only after a recovery from quorum loss. Report that to the watchers as a gap.
                 let mut state = lock(&self.state);
-                current.iter()
+                current
+                    .iter()
                     .filter(|current| current.revision < span.revision)
                     .for_each(|current| state.skip_to_current(span.revision, current));
             }
@@ -168,7 +169,9 @@ impl ChangeFeed {
                     lock(&self.state).dispatch_changes(&range, span.revision, &changes, to)
                 }
                 _ => match self.stores.current_positions(&range).await {
-                    Ok(current) => current.iter().for_each(|current| lock(&self.state).skip_to_current(span.revision, current)),
+                    Ok(current) => {
+                        current.iter().for_each(|current| lock(&self.state).skip_to_current(span.revision, current))
+                    }
                     Err(error) => lock(&self.state).fail_watchers(&range, &error.to_string()),
                 },
             }
@@ -211,8 +214,15 @@ impl FeedWorker {
                 self.send_polls(state, busy);
                 invariant!(state.is_fully_scheduled(), "watched keys are neither queued for a poll nor being fetched");
                 if self.in_flight.is_empty() {
-                    invariant!(state.spans(&KeyRange::all()).next().is_none(), "the change feed stopped while keys are watched");
-                    invariant!(self.partial_polls == 0, "the change feed stopped with {} polls still counted", self.partial_polls);
+                    invariant!(
+                        state.spans(&KeyRange::all()).next().is_none(),
+                        "the change feed stopped while keys are watched"
+                    );
+                    invariant!(
+                        self.partial_polls == 0,
+                        "the change feed stopped with {} polls still counted",
+                        self.partial_polls
+                    );
                     return feeds.is_running.store(false, Relaxed);
                 }
                 !state.ranges_to_poll.is_empty()
@@ -314,7 +324,8 @@ impl FeedWorker {
 
     fn start_leader_search(&mut self, state: &mut FeedState, range: &KeyRange, min_duration: Duration) {
         state.assign(range, AssignedTask::Search);
-        self.in_flight.extend(state.spans(range).map(|span| self.feeds.clone().find_leader(span, min_duration).boxed()));
+        self.in_flight
+            .extend(state.spans(range).map(|span| self.feeds.clone().find_leader(span, min_duration).boxed()));
     }
 
     fn start_history_search(&mut self, state: &mut FeedState, range: &KeyRange) {

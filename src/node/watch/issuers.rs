@@ -131,7 +131,8 @@ impl Watches {
         for round in 1..=LOOKUP_ATTEMPTS {
             let started_at = self.router.env().now();
             let query = |store: StoreId| async move {
-                let response = self.router.call_store(store, Forwarded::KnowsWatchTokenIssuer(issuer.0), LOOKUP_TIMEOUT).await;
+                let response =
+                    self.router.call_store(store, Forwarded::KnowsWatchTokenIssuer(issuer.0), LOOKUP_TIMEOUT).await;
                 (store, response)
             };
             let mut responses: FuturesUnordered<_> = std::mem::take(&mut unanswered).into_iter().map(query).collect();

@@ -43,8 +43,11 @@ impl LargeValueCache {
 
     /// Returns the additional bytes that encoding `value` would take, or zero if it is small or already shared.
     pub fn unshared_bytes(&self, key: &Bytes, version: u64, value: &[u8]) -> usize {
-        let is_shared =
-            || lock(&self.by_version).get(&(key.clone(), version)).is_some_and(|large_value| large_value.strong_count() > 0);
+        let is_shared = || {
+            lock(&self.by_version)
+                .get(&(key.clone(), version))
+                .is_some_and(|large_value| large_value.strong_count() > 0)
+        };
         if value.len() <= LIST_PAGE_BYTES.get() || is_shared() { 0 } else { encoded_len(key, version, value) }
     }
 

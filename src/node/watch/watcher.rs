@@ -354,7 +354,8 @@ impl Watcher {
                 return Ok(());
             }
             let memory = &self.watches.feeds.memory.clone();
-            let large_bytes = rows.iter().map(|(key, row)| memory.large_values.unshared_bytes(key, row.version, &row.value));
+            let large_bytes =
+                rows.iter().map(|(key, row)| memory.large_values.unshared_bytes(key, row.version, &row.value));
             if self.reserve_large_values(&mut reserved, large_bytes.sum()) {
                 let page = Arc::new(span.range.clone());
                 let rows = rows

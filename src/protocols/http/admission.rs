@@ -1,8 +1,8 @@
 //! Admission control for routes whose responses grow with the amount of data or the size of the cluster.
 
 use axum_core::{body::Body, extract::Request, response::Response};
-use hyper::body::Body as _;
 use http_body_util::BodyExt;
+use hyper::body::Body as _;
 use matrixkv_env::within;
 use matrixkv_node::{
     budget::{Pool, PoolExhausted},
@@ -34,7 +34,10 @@ pub(super) async fn call_with_limits<F: Future<Output = Response>>(
 }
 
 /// Serves one page of a scan or export, after waiting up to the request deadline for a page permit.
-async fn serve_scan_page(gateway: &Gateway, handler: impl Future<Output = Response>) -> Result<Response, PoolExhausted> {
+async fn serve_scan_page(
+    gateway: &Gateway,
+    handler: impl Future<Output = Response>,
+) -> Result<Response, PoolExhausted> {
     let _permit = within(&gateway.env, gateway.limits.request_deadline, gateway.budget.pages.reserve(1))
         .await
         .ok_or(PoolExhausted)?;

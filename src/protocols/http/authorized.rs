@@ -1,8 +1,8 @@
 //! Authenticates the sender of an HTTP request, and checks that it has the role that the route requires.
 
 use axum_core::response::{IntoResponse, Response};
-use http::{HeaderMap, Method, StatusCode, header, request::Parts};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use http::{HeaderMap, Method, StatusCode, header, request::Parts};
 use matrixkv_base::types::Role;
 use matrixkv_client::{KEY_PATH, api::export::ETCD_ROWS_HEADER};
 use matrixkv_node::{

@@ -12,14 +12,17 @@
 
 use std::{convert::Infallible, io::Write as _, pin::pin};
 
-use axum_core::{body::Body, response::{IntoResponse, Response}};
-use http::{HeaderName, StatusCode, header, request::Parts};
+use axum_core::{
+    body::Body,
+    response::{IntoResponse, Response},
+};
 use bytes::Bytes;
 use futures_util::{
     FutureExt, StreamExt,
     future::{Either, select},
     stream::{self, FuturesUnordered},
 };
+use http::{HeaderName, StatusCode, header, request::Parts};
 use matrixkv_base::{
     planted,
     probe::probe,

@@ -4,9 +4,9 @@ use std::ops::Deref;
 
 use axum_core::{body::Body, response::Response};
 use bytes::Bytes;
-use hyper::body::Body as _;
 use http::StatusCode;
 use http_body_util::BodyExt;
+use hyper::body::Body as _;
 use matrixkv_env::within;
 use matrixkv_node::{
     budget::{Budget, CHARGED_BYTES_MIN, PoolExhausted, Reservation},

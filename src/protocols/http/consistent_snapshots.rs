@@ -50,5 +50,7 @@ fn parse_snapshot_id(uri: &Uri) -> Result<ConsistentSnapshotId, ApiError> {
     if let Some(other) = parameters.keys().next() {
         return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; DELETE /cuts takes cut")));
     }
-    parse::snapshot_id(&snapshot.ok_or_else(|| ApiError::bad_request("", "the parameter cut is missing: /cuts?cut=..."))?)
+    parse::snapshot_id(
+        &snapshot.ok_or_else(|| ApiError::bad_request("", "the parameter cut is missing: /cuts?cut=..."))?,
+    )
 }

@@ -3,13 +3,16 @@
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
-use axum_core::{body::Body, response::{IntoResponse, Response}};
-use http::{StatusCode, header};
+use axum_core::{
+    body::Body,
+    response::{IntoResponse, Response},
+};
 use futures_util::{
     StreamExt,
     future::{OptionFuture, join, join5},
     stream,
 };
+use http::{StatusCode, header};
 use matrixkv_base::{
     types::{Role, ShardId, StoreId},
     wire::{TelemetryCursor, Traffic},
@@ -20,12 +23,7 @@ use matrixkv_node::gateway::{Admin, Viewer};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
-    authorized::Authorized,
-    event_source, operate,
-    samples::SamplesEvent,
-    timeline, top, views,
-};
+use super::{authorized::Authorized, event_source, operate, samples::SamplesEvent, timeline, top, views};
 
 /// How often the cluster state is polled for each open console.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -200,7 +198,12 @@ async fn cluster_state_events(gateway: &Viewer, sent: &mut SentEventHashes) -> S
     append_if_changed(&mut text, sent, "sizes", &sizes);
     let rounded = |(shard, rate): (ShardId, f64)| (shard.0, (rate * 10.0).round() / 10.0);
     append_if_changed(&mut text, sent, "loads", &loads.into_iter().map(rounded).collect::<BTreeMap<_, _>>());
-    append_if_changed(&mut text, sent, "status", &views::status(&diagnosis, None).expect("status cannot fail without a can-stop node"));
+    append_if_changed(
+        &mut text,
+        sent,
+        "status",
+        &views::status(&diagnosis, None).expect("status cannot fail without a can-stop node"),
+    );
     if let Ok(operators) = operators {
         append_if_changed(&mut text, sent, "operators", &operators);
     }

@@ -3,7 +3,10 @@
 //! A browser's `EventSource` reconnects when a stream ends or breaks, but gives up permanently if the status is not 200
 //! OK. A transient error is therefore sent to it as a 200 stream that ends immediately.
 
-use axum_core::{extract::Request, response::{IntoResponse, Response}};
+use axum_core::{
+    extract::Request,
+    response::{IntoResponse, Response},
+};
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use http_body_util::{BodyExt, Collected, Limited};
 use matrixkv_client::api::{

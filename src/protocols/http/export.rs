@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use axum_core::{body::Body, response::Response};
-use http::{StatusCode, Uri};
 use bytes::Bytes;
+use http::{StatusCode, Uri};
 use matrixkv_base::{
     types::{ClusterVersion, Incarnation, StoreId, User},
     wire::{ConsistentSnapshotId, Exported, PinnedViewId},
@@ -152,7 +152,10 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
                 if from.is_empty() {
                     from = key.into();
                 } else if !key.is_empty() && key != from {
-                    return Err(ApiError::bad_request("", "the from parameter and the request body specify different keys"));
+                    return Err(ApiError::bad_request(
+                        "",
+                        "the from parameter and the request body specify different keys",
+                    ));
                 }
             }
             "view" if snapshot.is_some() && value.is_empty() => {}

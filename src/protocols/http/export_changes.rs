@@ -2,8 +2,8 @@
 //! request bodies, because they may be too long for a URL. All these routes include the rows of the etcd layer.
 
 use axum_core::{body::Body, response::Response};
-use http::StatusCode;
 use bytes::Bytes;
+use http::StatusCode;
 use matrixkv_base::types::KeyRange;
 use matrixkv_client::{
     api::export::{
@@ -22,9 +22,9 @@ async fn read_request<T: DeserializeOwned>(gateway: &Exporter, body: Body) -> Re
 }
 
 fn parse_range(range: &EscapedRange) -> Result<KeyRange, ApiError> {
-    range
-        .unescaped()
-        .ok_or_else(|| ApiError::bad_request("", "range: start must be before end, and both must be escaped as in export responses"))
+    range.unescaped().ok_or_else(|| {
+        ApiError::bad_request("", "range: start must be before end, and both must be escaped as in export responses")
+    })
 }
 
 fn escape_all(keys: &[Bytes]) -> Vec<String> {

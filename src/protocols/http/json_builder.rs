@@ -11,9 +11,9 @@ use std::{
 };
 
 use axum_core::{body::Body, response::Response};
-use http::StatusCode;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use http::StatusCode;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use matrixkv_base::threshold::{Threshold, threshold};
 use matrixkv_client::row_format;
@@ -135,7 +135,9 @@ impl JsonBuilder<'_> {
     /// Serializes a value and appends all of its JSON except the prefix `start`, which the caller has already written.
     pub fn push_remaining_fields(&mut self, start: &str, response: &impl Serialize) {
         let json = serde_json::to_string(response).expect("responses serialize to JSON");
-        self.push_raw(json.strip_prefix(start).expect("the serialized JSON starts with the prefix that was already written"));
+        self.push_raw(
+            json.strip_prefix(start).expect("the serialized JSON starts with the prefix that was already written"),
+        );
     }
 
     /// Returns the finished response, with status 200.
@@ -179,7 +181,9 @@ impl StringEncoding {
         let is_boundary = |end: &usize| rest.get(*end).is_none_or(|byte| byte & 0xc0 != 0x80);
         let end = match self {
             StringEncoding::Base64 => len_max,
-            StringEncoding::Text | StringEncoding::Row => (0..=len_max).rev().take(4).find(is_boundary).unwrap_or(len_max),
+            StringEncoding::Text | StringEncoding::Row => {
+                (0..=len_max).rev().take(4).find(is_boundary).unwrap_or(len_max)
+            }
         };
         let mut chunk = Vec::new();
         self.write(&rest.split_to(end), &mut chunk);
@@ -210,7 +214,8 @@ impl StringEncoding {
         if matches!(self, StringEncoding::Base64) {
             return out.extend_from_slice(text.as_bytes());
         }
-        text.serialize(&mut serde_json::Serializer::with_formatter(out, Unquoted)).expect("writing to a Vec cannot fail");
+        text.serialize(&mut serde_json::Serializer::with_formatter(out, Unquoted))
+            .expect("writing to a Vec cannot fail");
     }
 }
 

@@ -1,8 +1,8 @@
 //! The routes `/set`, `/get` and `/delete`, which carry keys and values as JSON strings.
 
 use axum_core::{body::Body, response::Response};
-use http::{header, request::Parts};
 use bytes::Bytes;
+use http::{header, request::Parts};
 use matrixkv_base::{
     config::Limits,
     wire::{self, Edit, Op, Read, ReadDetail, Ttl},
@@ -66,7 +66,9 @@ pub(super) async fn get(gateway: &Gateway, head: &Parts) -> Result<Response, Api
         None => value_response(gateway, &name, value).map_err(|full| ApiError::for_key(&name, full))?,
     };
     if let Some(version) = version {
-        response.headers_mut().insert(header::ETAG, format_etag(version).try_into().expect("an ETag is a valid header value"));
+        response
+            .headers_mut()
+            .insert(header::ETAG, format_etag(version).try_into().expect("an ETag is a valid header value"));
     }
     Ok(response)
 }

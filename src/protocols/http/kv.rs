@@ -1,10 +1,13 @@
 //! The route `/kv/KEY`, for binary keys and values. It supports TTLs and conditional requests, with a value's version
 //! as its `ETag`.
 
-use axum_core::{body::Body, response::{IntoResponse, Response}};
-use hyper::body::Body as _;
-use http::{HeaderMap, Method, StatusCode, Uri, header, request::Parts};
+use axum_core::{
+    body::Body,
+    response::{IntoResponse, Response},
+};
 use bytes::Bytes;
+use http::{HeaderMap, Method, StatusCode, Uri, header, request::Parts};
+use hyper::body::Body as _;
 use matrixkv_base::{
     probe::probe_each,
     wire::{Edit, Found, Read, ReadDetail, Ttl},
@@ -106,7 +109,8 @@ pub(super) async fn import(Authorized(gateway): Authorized, uri: Uri, headers: H
             }
         }
         let write = WriteOptions::new(&headers, ttl)?;
-        let invalid_key_bytes = || ApiError::bad_request("", "key-bytes must be the length of the key at the start of the body");
+        let invalid_key_bytes =
+            || ApiError::bad_request("", "key-bytes must be the length of the key at the start of the body");
         let key_bytes = key_bytes.ok_or_else(invalid_key_bytes)?;
         let body = read_body(&gateway, body).await?;
         let key = Bytes::copy_from_slice(body.get(..key_bytes).ok_or_else(invalid_key_bytes)?);
@@ -218,7 +222,10 @@ mod tests {
         assert!(ttl("/kv/a?ttl=1s&ttl=2s", Method::PUT).unwrap_err().contains("twice"));
         assert!(ttl("/kv/what?", Method::PUT).unwrap_err().contains("%3F"));
         for invalid in ["", "30", "-1s", "0s", "1us", "9999999999999999d", "2000y"] {
-            assert!(ttl(&format!("/kv/a?ttl={invalid}"), Method::PUT).unwrap_err().contains("expected a duration"), "{invalid}");
+            assert!(
+                ttl(&format!("/kv/a?ttl={invalid}"), Method::PUT).unwrap_err().contains("expected a duration"),
+                "{invalid}"
+            );
         }
     }
 }

@@ -3,9 +3,13 @@
 
 use std::{future::pending, sync::Arc};
 
-use axum_core::{body::Body, extract::Request, response::{IntoResponse, Response}};
-use http::{StatusCode, Uri, header, request::Parts};
+use axum_core::{
+    body::Body,
+    extract::Request,
+    response::{IntoResponse, Response},
+};
 use futures_util::future::BoxFuture;
+use http::{StatusCode, Uri, header, request::Parts};
 use matrixkv_client::api::status::Alive;
 use matrixkv_node::{error::Error, gateway::Gateway, metrics::MetricsAudience, port::DynHandler};
 

@@ -50,7 +50,8 @@ pub(super) fn query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, A
 
 pub(super) fn ttl(value: &str) -> Result<Ttl, ApiError> {
     let expected = || format!("ttl={value}: expected a duration from 1ms to 1000 years, such as 30s or 1h30m");
-    let ttl = parse_user_duration(value).map_err(|reason| ApiError::bad_request("", format!("{}; {reason}", expected())))?;
+    let ttl =
+        parse_user_duration(value).map_err(|reason| ApiError::bad_request("", format!("{}; {reason}", expected())))?;
     let millis = u64::try_from(ttl.as_millis()).ok().filter(|millis| (1..=Ttl::MILLIS_MAX).contains(millis));
     Ok(Ttl::Millis(millis.ok_or_else(|| ApiError::bad_request("", expected()))?))
 }
@@ -73,7 +74,9 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>
 
 /// Parses the value of the query parameter `cut`, the id of a consistent snapshot.
 pub(super) fn snapshot_id(value: &str) -> Result<ConsistentSnapshotId, ApiError> {
-    value.parse().map_err(|_| ApiError::bad_request("", format!("cut={value}: expected a snapshot id from an earlier response")))
+    value
+        .parse()
+        .map_err(|_| ApiError::bad_request("", format!("cut={value}: expected a snapshot id from an earlier response")))
 }
 
 /// Parses the body of `POST /split`, and returns the split key.

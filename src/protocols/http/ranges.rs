@@ -1,6 +1,9 @@
 //! Routes that work on key ranges and shard boundaries: `/watch`, `/delete-range`, `/merge` and `/presplit`.
 
-use axum_core::{body::Body, response::{IntoResponse, Response}};
+use axum_core::{
+    body::Body,
+    response::{IntoResponse, Response},
+};
 use http::{HeaderMap, Method, StatusCode, Uri, header};
 use matrixkv_client::api::{Outcome, watch::Watch};
 use matrixkv_node::{

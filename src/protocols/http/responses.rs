@@ -1,8 +1,11 @@
 //! Builders for JSON responses: results of key requests, and errors.
 
-use axum_core::{body::Body, response::{IntoResponse, Response}};
-use http::{HeaderMap, StatusCode, header};
+use axum_core::{
+    body::Body,
+    response::{IntoResponse, Response},
+};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use http::{HeaderMap, StatusCode, header};
 use matrixkv_client::{
     api::{
         Outcome,
@@ -54,7 +57,9 @@ pub(super) fn wants_hint(headers: &HeaderMap) -> bool {
 /// Adds the `Route-Hint` header to a response, if there is a hint.
 pub(super) fn add_hint(response: &mut Response, hint: Option<RouteHint>) {
     if let Some(hint) = hint {
-        response.headers_mut().insert(ROUTE_HINT, hint.to_string().try_into().expect("a route hint is a valid header value"));
+        response
+            .headers_mut()
+            .insert(ROUTE_HINT, hint.to_string().try_into().expect("a route hint is a valid header value"));
     }
 }
 

@@ -1,9 +1,9 @@
 //! `GET /scan`: returns a page of rows or keys, in ascending or descending order, or counts the keys in a range.
 
 use axum_core::response::Response;
-use http::{HeaderMap, StatusCode, Uri};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use http::{HeaderMap, StatusCode, Uri};
 use matrixkv_base::{
     config::Limits,
     threshold::{Threshold, threshold},
@@ -146,9 +146,10 @@ pub(super) async fn scan(Authorized(gateway): Authorized, uri: Uri, headers: Hea
             .map(|rows| (rows, Some(snapshot))),
     };
     match scanned {
-        Ok((found, snapshot)) if detail == ScanDetail::Count => {
-            json(StatusCode::OK, &Scanned { count: Some(found.count), ..continuation_fields(found.next, None, snapshot) })
-        }
+        Ok((found, snapshot)) if detail == ScanDetail::Count => json(
+            StatusCode::OK,
+            &Scanned { count: Some(found.count), ..continuation_fields(found.next, None, snapshot) },
+        ),
         Ok((found, snapshot)) => encode_page(&gateway, &found.rows, found.next, snapshot, detail, order)
             .unwrap_or_else(|error| error_response(&error.into())),
         Err(failure) => failure_response(&failure),

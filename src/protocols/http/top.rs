@@ -3,8 +3,8 @@
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use axum_core::response::Response;
-use http::StatusCode;
 use bytes::Bytes;
+use http::StatusCode;
 use matrixkv_base::{
     text::printable,
     types::StoreId,
@@ -59,7 +59,10 @@ fn busiest(rates: BTreeMap<Bytes, (f64, f64)>) -> Vec<Busy> {
     all.sort_by(|(_, a), (_, b)| b.1.total_cmp(&a.1));
     let mut by_bytes = Vec::from_iter(all.into_iter().enumerate());
     by_bytes.sort_by(|(_, (_, a)), (_, (_, b))| b.0.total_cmp(&a.0));
-    let selected = by_bytes.into_iter().enumerate().filter(|(rate_rank, (bytes_rank, _))| *rate_rank.min(bytes_rank) < TOP_ENTRIES_MAX);
+    let selected = by_bytes
+        .into_iter()
+        .enumerate()
+        .filter(|(rate_rank, (bytes_rank, _))| *rate_rank.min(bytes_rank) < TOP_ENTRIES_MAX);
     let busy = |(_, (_, (name, (requests, bytes)))): (_, (_, (Bytes, (f64, f64))))| Busy {
         name: printable_name(&name),
         requests_per_second: (requests * 10.0).round() / 10.0,
@@ -86,7 +89,8 @@ fn slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, S
 
 /// Describes in words where a slow request spent its time.
 fn describe_time_spent(attempts: SlowAttempts, names: &BTreeMap<StoreId, String>) -> String {
-    let SlowAttempts { queued, earlier_attempts: (count, before), retry_reason, last_attempt: (store, waited) } = attempts;
+    let SlowAttempts { queued, earlier_attempts: (count, before), retry_reason, last_attempt: (store, waited) } =
+        attempts;
     let store = names.get(&store).map_or("a store", String::as_str);
     let parts = [
         (before, format!("in {count} earlier tries ({retry_reason})")),

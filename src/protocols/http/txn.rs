@@ -48,7 +48,9 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     let branch = if executed.conditions_held { then } else { otherwise };
     encode_response(gateway, executed, &branch).map_err(|full| match branch.has_write {
         // The writes are already applied, so report an unknown outcome. A 503 would claim that nothing happened.
-        true => Error::from(full).partially_applied("the transaction is done, but its response could not be sent").into(),
+        true => {
+            Error::from(full).partially_applied("the transaction is done, but its response could not be sent").into()
+        }
         false => ApiError::for_key("", full),
     })
 }

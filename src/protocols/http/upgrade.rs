@@ -56,7 +56,8 @@ fn require_newest_builds(stores: &[StoreInfo], newest: u16) -> Result<(), ApiErr
         return Err(ApiError::bad_request("", reason));
     }
     if !unconfirmed.is_empty() {
-        let reason = format!("Prophet's leader has not heard from {} yet, where an older build ran last", names(&unconfirmed));
+        let reason =
+            format!("Prophet's leader has not heard from {} yet, where an older build ran last", names(&unconfirmed));
         return Err(Error::new(Cause::Unavailable, reason).into());
     }
     Ok(())

@@ -77,11 +77,13 @@ fn parse_change(change: Change, now: Duration) -> Result<ParsedUserChange, ApiEr
             if prefixes_apply && !is_shared {
                 return Err(ApiError::bad_request("", "prefixes-apply: requires the keyspace of another user"));
             }
-            let user = User::new(name.clone(), parse_token_hash(&token_hash)?, to_stored_role(role), grants(read, write));
+            let user =
+                User::new(name.clone(), parse_token_hash(&token_hash)?, to_stored_role(role), grants(read, write));
             ParsedUserChange::PutOrRemove(name, Some(User { may_back_up: backup, keyspace, prefixes_apply, ..user }))
         }
         Change::Rotate { name, token_hash, keep_old } => {
-            let keep_old = parse_user_duration(&keep_old).map_err(|reason| ApiError::bad_request("", format!("keep-old: {reason}")))?;
+            let keep_old = parse_user_duration(&keep_old)
+                .map_err(|reason| ApiError::bad_request("", format!("keep-old: {reason}")))?;
             ParsedUserChange::Edit(name, UserEdit::Rotate { token_hash: parse_token_hash(&token_hash)?, now, keep_old })
         }
         Change::Grant { name, rights } => ParsedUserChange::Edit(name, UserEdit::Grant(non_empty_rights(rights)?)),

@@ -2,8 +2,8 @@
 //! `/set`, `/delete` and `/import`.
 
 use axum_core::response::{IntoResponse, Response};
-use http::{HeaderMap, HeaderValue, StatusCode, header};
 use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, StatusCode, header};
 use matrixkv_base::{
     planted,
     probe::probe,
@@ -90,7 +90,8 @@ impl WriteOptions {
             }
             probe!(Protocols, "a write with a list of tags is tried again with the version that it has found");
             let retry = Box::pin(gateway.write(self.build_attempt(&key, &edit, when, attempt)));
-            let timed_out = || Err(Error::unknown(Cause::Unavailable, "the outcome is unknown (limits.request-deadline)"));
+            let timed_out =
+                || Err(Error::unknown(Cause::Unavailable, "the outcome is unknown (limits.request-deadline)"));
             result = within(&gateway.env, deadline.since(gateway.env.now()), retry).await.unwrap_or_else(timed_out);
         }
         Err(ApiError::for_key(

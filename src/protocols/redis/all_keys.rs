@@ -63,8 +63,9 @@ pub(super) async fn count(gateway: &Gateway) -> Result<Reply, Error> {
     let mut next = Some(Bytes::new());
     while let Some(start) = next {
         let range = KeyRange { start: start.to_vec(), end: Vec::new() };
-        let counted =
-            gateway.scan(ScanDetail::Count, range, Order::Ascending, DBSIZE_PAGES_PER_REQUEST * PAGE_ROWS.get(), PAGE_BYTES).await?;
+        let counted = gateway
+            .scan(ScanDetail::Count, range, Order::Ascending, DBSIZE_PAGES_PER_REQUEST * PAGE_ROWS.get(), PAGE_BYTES)
+            .await?;
         count += counted.count as i64;
         next = counted.next;
     }

@@ -21,7 +21,9 @@ pub(super) enum DecimalError {
 
 /// Adds two decimal numbers given as text. Fails if an operand is not a number, or if the sum would not be finite.
 pub(super) fn add(left: &[u8], right: &[u8]) -> Result<String, DecimalError> {
-    let (Some(left), Some(right)) = (parse_decimal(left)?, parse_decimal(right)?) else { return Err(DecimalError::NotFinite) };
+    let (Some(left), Some(right)) = (parse_decimal(left)?, parse_decimal(right)?) else {
+        return Err(DecimalError::NotFinite);
+    };
     let sum = (left + right).with_scale_round(DECIMAL_PLACES, RoundingMode::HalfEven);
     if magnitude(&sum) > EXPONENT_MAX {
         return Err(DecimalError::NotFinite);
@@ -34,7 +36,8 @@ pub(super) fn add(left: &[u8], right: &[u8]) -> Result<String, DecimalError> {
 fn parse_decimal(text: &[u8]) -> Result<Option<BigDecimal>, DecimalError> {
     let text = Some(text).filter(|text| text.len() < BYTES_MAX).and_then(|text| str::from_utf8(text).ok());
     // Validate with Rust's `f64` parser, whose syntax is closer to that of Redis than `BigDecimal`'s is.
-    let text = text.filter(|text| text.parse::<f64>().is_ok_and(|number| !number.is_nan())).ok_or(DecimalError::NotFloat)?;
+    let text =
+        text.filter(|text| text.parse::<f64>().is_ok_and(|number| !number.is_nan())).ok_or(DecimalError::NotFloat)?;
     if text.contains(['i', 'I']) {
         return Ok(None);
     }
@@ -77,6 +80,9 @@ mod tests {
         for invalid in ["", "abc", "1 ", "nan", "1_0", "1e5000", "1e-9223372036854775807", &"0".repeat(6000)] {
             assert_eq!(add(invalid.as_bytes(), b"1"), Err(DecimalError::NotFloat), "{invalid}");
         }
-        assert_eq!([add(b"inf", b"1"), add(b"9e4931", b"9e4931")], [Err(DecimalError::NotFinite), Err(DecimalError::NotFinite)]);
+        assert_eq!(
+            [add(b"inf", b"1"), add(b"9e4931", b"9e4931")],
+            [Err(DecimalError::NotFinite), Err(DecimalError::NotFinite)]
+        );
     }
 }

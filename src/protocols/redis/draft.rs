@@ -159,7 +159,8 @@ impl TxnDraft {
             KeyCommand::Copy { from, to, may_replace } => Reply::Number(self.copy(from, to, *may_replace).into()),
         };
         if self.grown_bytes > PADDING_FACTOR_MAX * self.limits.value_bytes_max {
-            let reason = format!("the commands would fill in more than {PADDING_FACTOR_MAX} times limits.value-bytes-max");
+            let reason =
+                format!("the commands would fill in more than {PADDING_FACTOR_MAX} times limits.value-bytes-max");
             return Err(Error::invalid(reason));
         }
         if self.written_bytes > 2 * self.limits.body_bytes_max {
@@ -214,7 +215,8 @@ impl TxnDraft {
     }
 
     fn edit<T>(&mut self, key: &Bytes, edit: impl FnOnce(&mut WorkingKey) -> T) -> T {
-        let working_key = self.working_keys.get_mut(key).expect("the working copy contains every key that its commands use");
+        let working_key =
+            self.working_keys.get_mut(key).expect("the working copy contains every key that its commands use");
         self.written_bytes -= working_key.written_bytes();
         let result = edit(working_key);
         self.written_bytes += working_key.written_bytes();

@@ -146,9 +146,7 @@ mod tests {
         match (pattern, text) {
             ([], _) => text.is_empty(),
             ([b'*', rest @ ..], _) => (0..=text.len()).any(|skipped| reference_match(rest, &text[skipped..])),
-            ([wanted, rest @ ..], [byte, later @ ..]) => {
-                [*byte, b'?'].contains(wanted) && reference_match(rest, later)
-            }
+            ([wanted, rest @ ..], [byte, later @ ..]) => [*byte, b'?'].contains(wanted) && reference_match(rest, later),
             _ => false,
         }
     }

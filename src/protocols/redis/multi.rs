@@ -91,7 +91,9 @@ impl WatchedKeys {
 
     async fn read_keys(&self, keys: BTreeMap<Bytes, bool>, batch: &CommandBatch) -> Result<ObservedKeys, CommandError> {
         let bytes_max = batch.gateway.limits.key_bytes_max;
-        keys.keys().try_for_each(|key| Program::check_key(key, bytes_max)).map_err(|error| Error::invalid(error.to_string()))?;
+        keys.keys()
+            .try_for_each(|key| Program::check_key(key, bytes_max))
+            .map_err(|error| Error::invalid(error.to_string()))?;
         let count = self.observed_keys.len() + keys.len();
         batch.check_key_count(count)?;
         if batch.lacks_reservation {

@@ -195,7 +195,9 @@ impl Session {
     /// django-redis increments again with `EXISTS`, `GET` and `SET`, which can count twice and lose concurrent updates.
     /// Closing the connection would also prevent that, but would make redis-py resend the script.
     pub fn reject_script_fallback(&mut self, command: Command) -> Result<Command, Reply> {
-        if std::mem::take(&mut self.is_script_outcome_unknown) && matches!(command, Command::OnKeys(CommandName::Exists, _)) {
+        if std::mem::take(&mut self.is_script_outcome_unknown)
+            && matches!(command, Command::OnKeys(CommandName::Exists, _))
+        {
             // Avoid `LOADING`, which redis-py may retry automatically.
             let reason = "the outcome of the script before it is unknown";
             return Err(Reply::Error(format!("NOTDONE the command did not happen, and may be tried again: {reason}")));
@@ -524,7 +526,8 @@ impl Session {
             Some(_) => return Reply::Error("NOPROTO unsupported protocol version".into()),
         }
         while let Some(option) = args.next() {
-            let syntax_error = || Reply::Error(format!("ERR Syntax error in HELLO option '{}'", printable_prefix(option, 64)));
+            let syntax_error =
+                || Reply::Error(format!("ERR Syntax error in HELLO option '{}'", printable_prefix(option, 64)));
             match (&option.to_ascii_uppercase()[..], args.next()) {
                 (b"SETNAME", Some(text)) if text.len() > NAME_BYTES_MAX => return name_too_long(text),
                 (b"SETNAME", Some(text)) => name = Some(text.clone()),

@@ -267,7 +267,9 @@ impl SingleKeyCommand {
                 Reply::Number(is_done.into())
             }
             SingleKeyCommand::Persist => Reply::Number(persist(working_key).into()),
-            SingleKeyCommand::Remove | SingleKeyCommand::RemoveIf(_) => Reply::Number(working_key.remove().is_some().into()),
+            SingleKeyCommand::Remove | SingleKeyCommand::RemoveIf(_) => {
+                Reply::Number(working_key.remove().is_some().into())
+            }
             SingleKeyCommand::GetAndRemove => Reply::text_or_nil(working_key.remove()),
             SingleKeyCommand::GetAndExpire(expiry) => {
                 let old = working_key.value().cloned();
@@ -386,7 +388,8 @@ mod tests {
 
     #[test]
     fn getrange_and_setrange_match_redis() {
-        let part = |from, to| apply_to(SingleKeyCommand::GetRange(from, to), working_key("This is a string", None, None)).0;
+        let part =
+            |from, to| apply_to(SingleKeyCommand::GetRange(from, to), working_key("This is a string", None, None)).0;
         for (from, to, text) in [(0, 3, "This"), (-3, -1, "ing"), (0, -1, "This is a string"), (10, 100, "string")] {
             assert_eq!(part(from, to), Reply::text(text));
         }
@@ -395,7 +398,10 @@ mod tests {
             apply_to(SingleKeyCommand::SetRange(3, "xy".into()), WorkingKey::MISSING),
             (Reply::Number(5), put("\0\0\0xy"))
         );
-        assert_eq!(apply_to(SingleKeyCommand::SetRange(1, "xy".into()), working_key("abcd", Some(5), None)).1, put("axyd"));
+        assert_eq!(
+            apply_to(SingleKeyCommand::SetRange(1, "xy".into()), working_key("abcd", Some(5), None)).1,
+            put("axyd")
+        );
         assert_eq!(apply_to(SingleKeyCommand::SetRange(3, "".into()), WorkingKey::MISSING), (Reply::Number(0), None));
         assert_matches!(
             apply_to(SingleKeyCommand::SetRange(usize::MAX, "x".into()), WorkingKey::MISSING),
@@ -422,7 +428,8 @@ mod tests {
         assert!(!expire(ExpireCondition::HasNoTtl, Some(9)) && !expire(ExpireCondition::HasTtl, None));
         assert!(expire(ExpireCondition::Longer, Some(9)) && !expire(ExpireCondition::Longer, None));
         assert!(expire(ExpireCondition::Shorter, None) && !expire(ExpireCondition::Shorter, Some(9)));
-        let over = apply_to(SingleKeyCommand::Expire(Expiry::Past, ExpireCondition::Always), working_key("v", None, None));
+        let over =
+            apply_to(SingleKeyCommand::Expire(Expiry::Past, ExpireCondition::Always), working_key("v", None, None));
         assert_eq!(over, (Reply::Number(1), Some(Change::Remove)));
         let persisted = apply_to(SingleKeyCommand::Persist, working_key("v", Some(1), None));
         assert_eq!(persisted, (Reply::Number(1), Some(Change::Keep(Ttl::Forever))));

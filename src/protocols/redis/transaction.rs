@@ -74,7 +74,9 @@ impl Transaction {
     }
 
     fn script_calls(&self) -> impl Iterator<Item = &ScriptCall> {
-        self.txn_commands.iter().filter_map(|txn_command| if let TxnCommand::Script(call) = txn_command { Some(call) } else { None })
+        self.txn_commands
+            .iter()
+            .filter_map(|txn_command| if let TxnCommand::Script(call) = txn_command { Some(call) } else { None })
     }
 
     /// Returns the transaction's distinct keys, each with the combination of all its kinds of access.
@@ -91,7 +93,8 @@ impl Transaction {
     /// Returns whether an ordinary single-key read, which returns only the value, version and remaining TTL, tells the
     /// transaction all that it needs to know about a key.
     fn can_use_plain_read(&self) -> bool {
-        let needs_absolute_expiry = self.commands().flat_map(KeyCommand::parts).any(|(_, part)| part.needs_absolute_expiry());
+        let needs_absolute_expiry =
+            self.commands().flat_map(KeyCommand::parts).any(|(_, part)| part.needs_absolute_expiry());
         self.watched.is_empty() && self.script_calls().next().is_none() && !needs_absolute_expiry
     }
 
@@ -104,7 +107,8 @@ impl CommandBatch {
     /// Runs one command as a transaction.
     pub async fn transact_one(&self, txn_command: TxnCommand) -> Result<ReservedReply, CommandError> {
         let reply_bytes_max = self.gateway.budget.responses.size();
-        let transaction = Transaction { txn_commands: vec![txn_command], watched: ObservedKeys::new(), reply_bytes_max };
+        let transaction =
+            Transaction { txn_commands: vec![txn_command], watched: ObservedKeys::new(), reply_bytes_max };
         let ReservedReply { reply, memory } = self.transact(&transaction).await?;
         let reply = if let Reply::List(mut replies) = reply { replies.pop() } else { None };
         Ok(ReservedReply { reply: reply.expect("a transaction without watched keys is never aborted"), memory })
@@ -234,7 +238,8 @@ impl CommandBatch {
         program: Program,
         memory: &mut Reservation,
     ) -> Result<Option<Vec<Reply>>, CommandError> {
-        let known = |txn_command: &TxnCommand| if let TxnCommand::Replied(reply) = txn_command { reply.bytes() } else { 0 };
+        let known =
+            |txn_command: &TxnCommand| if let TxnCommand::Replied(reply) = txn_command { reply.bytes() } else { 0 };
         self.try_reserve_reply(memory, transaction.txn_commands.iter().map(known).sum())?;
         let ran = self.with_deadline(false, self.gateway.transact_large(program)).await?;
         let mut results = ran.results.into_iter().flatten();
@@ -297,7 +302,9 @@ impl CommandBatch {
         let draft = TxnDraft::new(observed, self.clock(), &self.gateway.limits);
         let replies_max = transaction.reply_bytes_max;
         let outcome = match transaction.script_calls().next() {
-            None => evaluate_commands(&transaction.txn_commands, draft, replies_max, |_, _| unreachable!("there is no script"))?,
+            None => evaluate_commands(&transaction.txn_commands, draft, replies_max, |_, _| {
+                unreachable!("there is no script")
+            })?,
             Some(call) => {
                 let txn_commands = transaction.txn_commands.clone();
                 // Give scripts the time reported by the keys' shards rather than this node's clock. Scripts such as

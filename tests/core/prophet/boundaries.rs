@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     planted::{CAN_PLANT, plant},
     types::{Epoch, KeyRange, ShardId},
-    wire::{Activity, SplitOrMergeCommand, LeaderlessReplica, Recovery},
+    wire::{Activity, LeaderlessReplica, Recovery, SplitOrMergeCommand},
 };
 use matrixkv_story::bugs::{Finder, finders};
 

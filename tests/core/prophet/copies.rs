@@ -2,7 +2,7 @@
 
 use matrixkv::{
     types::{Epoch, KeyRange, ShardId},
-    wire::{LeaderlessReplica, Recovery, OrphanedKeysServed},
+    wire::{LeaderlessReplica, OrphanedKeysServed, Recovery},
 };
 
 use super::*;

@@ -22,8 +22,8 @@ use matrixkv::{
         StoreId,
     },
     wire::{
-        AdminRequest, JoinReply, JoinRequest, MemberInfo, MembershipQuery, ProphetReply, ProphetRequest,
-        ShardHeartbeat, OperatorCommand, ShardStep, StoreHeartbeat, StoreInfo, StoreHeartbeatResponse, StoreState,
+        AdminRequest, JoinReply, JoinRequest, MemberInfo, MembershipQuery, OperatorCommand, ProphetReply,
+        ProphetRequest, ShardHeartbeat, ShardStep, StoreHeartbeat, StoreHeartbeatResponse, StoreInfo, StoreState,
     },
 };
 

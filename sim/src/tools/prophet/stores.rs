@@ -11,7 +11,7 @@ use matrixkv::{
     types::{
         ClusterVersion, Epoch, Incarnation, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId,
     },
-    wire::{ProphetRequest, ShardHeartbeat, OperatorCommand, ShardStep, StoreHeartbeat, StoreInfo, StoreState},
+    wire::{OperatorCommand, ProphetRequest, ShardHeartbeat, ShardStep, StoreHeartbeat, StoreInfo, StoreState},
 };
 
 /// Ticks between heartbeats of a store.

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use matrixkv::{
     store::{Input, Send, stored_orphaned_ranges},
     types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
-    wire::{LeaderlessReplica, MembershipQuery, Recovery, Removal, OrphanedKeysServed, OperatorCommand, ShardStep, StoreHeartbeatResponse},
+    wire::{
+        LeaderlessReplica, MembershipQuery, OperatorCommand, OrphanedKeysServed, Recovery, Removal, ShardStep,
+        StoreHeartbeatResponse,
+    },
 };
 
 use super::{
@@ -123,7 +126,10 @@ impl Cluster {
                 range: shard.range,
             };
             let recovery = Recovery { shard: shard.id, replica, new_shards: vec![into] };
-            self.input(id, Input::StoreHeartbeatResponse(StoreHeartbeatResponse { recover: vec![recovery], ..self.orders() }));
+            self.input(
+                id,
+                Input::StoreHeartbeatResponse(StoreHeartbeatResponse { recover: vec![recovery], ..self.orders() }),
+            );
         }
     }
 
@@ -148,7 +154,10 @@ impl Cluster {
 
     /// Prophet seeks data of the first shard on store `id`. From now on it only shows the heartbeats of stores.
     pub(super) fn seek(&mut self, id: u64) {
-        self.input(id, Input::StoreHeartbeatResponse(StoreHeartbeatResponse { lost_quorum_shards: vec![SHARD], ..self.orders() }));
+        self.input(
+            id,
+            Input::StoreHeartbeatResponse(StoreHeartbeatResponse { lost_quorum_shards: vec![SHARD], ..self.orders() }),
+        );
         self.prophet.is_seeking = true;
     }
 

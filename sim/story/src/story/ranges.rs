@@ -5,7 +5,7 @@ use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::{KeyRange, ShardId},
-    wire::{SplitOrMergeCommand, DataReply, FrozenShard, OpResult, Poll, RangeOp, RangeReply, Span},
+    wire::{DataReply, FrozenShard, OpResult, Poll, RangeOp, RangeReply, Span, SplitOrMergeCommand},
 };
 
 use super::{Cluster, commands::Words, settings::SELDOM};

@@ -5,7 +5,7 @@ use matrixkv::{
     store::{Input, Ticket},
     types::{Epoch, Incarnation, KeyRange, Order, ShardRoute, StoreId},
     wire::{
-        DataReply, DataRequest, Edit, PinnedViewId, Op, OpResult, Read, ReadDetail, Refusal, RefusalCause, ScanDetail,
+        DataReply, DataRequest, Edit, Op, OpResult, PinnedViewId, Read, ReadDetail, Refusal, RefusalCause, ScanDetail,
         Sequence, Ttl, When, Write, WriteDetail,
     },
 };

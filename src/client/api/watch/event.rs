@@ -269,9 +269,10 @@ fn parse(lines: &str) -> Result<Message, ResponseError> {
     let field = |name: &str| lines.split('\n').find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
     let name = field("event").unwrap_or_default();
     let data = serde_json::from_str(field("data").unwrap_or_default());
-    let data = data.map_err(|error| ResponseError(format!("the data of the event {name:?} cannot be read: {error}")))?;
-    let event =
-        Event::from_parts(name, data).ok_or_else(|| ResponseError(format!("the event {name:?} is unknown or lacks a field")))?;
+    let data =
+        data.map_err(|error| ResponseError(format!("the data of the event {name:?} cannot be read: {error}")))?;
+    let event = Event::from_parts(name, data)
+        .ok_or_else(|| ResponseError(format!("the event {name:?} is unknown or lacks a field")))?;
     Ok(Message {
         event,
         id: field("token").or_else(|| field("id")).map(Into::into),

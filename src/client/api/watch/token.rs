@@ -197,7 +197,9 @@ fn decode_owned<T: DeserializeOwned>(text: &str) -> Result<T, BadToken> {
 
 /// Deserializes the key ranges of a resume token, and caps their count while doing so: a range that is encoded in 2
 /// bytes takes 32 bytes in memory.
-fn deserialize_bounded_spans<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<T>, D::Error> {
+fn deserialize_bounded_spans<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+    reader: D,
+) -> Result<Vec<T>, D::Error> {
     struct Spans<T>(Vec<T>);
 
     impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for Spans<T> {

@@ -160,7 +160,11 @@ impl Engine {
         let sizes = &self.0.sizes;
         if !may_resume(wal, &recovered, sizes, self.has_value_log()) {
             let tree_rows_max = if sizes.checkpoint_on_open { sizes.segment_rows } else { usize::MAX };
-            self.checkpoint(wal, recovered.iter().map(|recovered| &recovered.rows), CheckpointReason::Startup { tree_rows_max })?;
+            self.checkpoint(
+                wal,
+                recovered.iter().map(|recovered| &recovered.rows),
+                CheckpointReason::Startup { tree_rows_max },
+            )?;
             // redb could not free the pages that the checkpoint replaced, because a read transaction was still open.
             // Incrementing the start count is one more redb commit, which frees them.
             return if sizes.checkpoint_on_open { self.increment_start_count().map(drop) } else { Ok(()) };
@@ -289,11 +293,13 @@ fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(
 /// redb immediately.
 fn may_resume(wal: &WalFile, recovered: &[RecoveredSegment], sizes: &EngineOptions, has_value_log: bool) -> bool {
     let keys_per_row = layers::keys_per_row(has_value_log);
-    let row_fill =
-        |recovered: &RecoveredSegment| layers::weighted_rows(&recovered.rows, keys_per_row) as f64 / sizes.segment_rows as f64;
+    let row_fill = |recovered: &RecoveredSegment| {
+        layers::weighted_rows(&recovered.rows, keys_per_row) as f64 / sizes.segment_rows as f64
+    };
     // The segment limits may have been lowered since these batches were written.
-    let fits =
-        |recovered: &RecoveredSegment| row_fill(recovered) <= 1.0 && record::encoded_len(&recovered.rows) <= wal.segment_limit();
+    let fits = |recovered: &RecoveredSegment| {
+        row_fill(recovered) <= 1.0 && record::encoded_len(&recovered.rows) <= wal.segment_limit()
+    };
     let has_time = match recovered {
         [] => return false,
         [_] => true,

@@ -123,12 +123,16 @@ fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer
         .iter()
         .filter(|record| record.number > flushed.number.0)
     {
-        let batch = record.decode(&changes).ok_or_else(|| error("this build cannot decode a write-ahead log record"))?;
+        let batch =
+            record.decode(&changes).ok_or_else(|| error("this build cannot decode a write-ahead log record"))?;
         layers::add(&mut changes, batch);
         last = WalPosition { number: BatchNumber(record.number), checksum: record.checksum };
     }
     if decode_header(&bytes).is_none_or(|durable| last.number.0 < durable) {
-        return Err(EngineError::corruption(format!("{}: the write-ahead log lacks batches that were synced", path.display())));
+        return Err(EngineError::corruption(format!(
+            "{}: the write-ahead log lacks batches that were synced",
+            path.display()
+        )));
     }
     Ok((changes, last))
 }

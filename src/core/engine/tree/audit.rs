@@ -35,7 +35,9 @@ impl Tree {
         }
         assert_eq!(recounted, sizes, "the live bytes of the extents are miscounted");
 
-        let saved = runs::open(&read, usize::MAX).map_err(EngineError::disk)?.expect("loading runs without a memory limit succeeds");
+        let saved = runs::open(&read, usize::MAX)
+            .map_err(EngineError::disk)?
+            .expect("loading runs without a memory limit succeeds");
         assert!(saved.rows().eq(self.tables.deferred.rows()), "the stored deferred rows differ from those in memory");
         for value in saved.rows().filter_map(|row| row.value) {
             if let StoredValue::Pointer(pointer) = StoredValue::parse(value)? {

@@ -209,8 +209,11 @@ impl Backend {
             self.read_blocks(0, &mut header, UnwrittenBlocks::Reject)?;
         }
         let numbers = header[REGION_LAYOUT_OFFSET..].as_chunks().0;
-        let [header_pages, data_pages, full_regions, last_region_pages] = std::array::from_fn(|nth| u32::from_le_bytes(numbers[nth]) as usize);
-        let needed = 1 + full_regions * (header_pages + data_pages) + if last_region_pages > 0 { header_pages + last_region_pages } else { 0 };
+        let [header_pages, data_pages, full_regions, last_region_pages] =
+            std::array::from_fn(|nth| u32::from_le_bytes(numbers[nth]) as usize);
+        let needed = 1
+            + full_regions * (header_pages + data_pages)
+            + if last_region_pages > 0 { header_pages + last_region_pages } else { 0 };
         if blocks < needed {
             return Err(ReadFault::WrongBytes.error(format!("the file is truncated after {blocks} blocks")));
         }
@@ -307,7 +310,8 @@ impl Backend {
             // Zero the checksums of the truncated blocks. If the file grows again, those blocks come back as zeros, but
             // the page that holds their checksums may have survived.
             let truncated = contiguous_ranges(blocks..before).next().expect("at least one block is truncated");
-            self.file.write_at(block_offsets(truncated.start).checksum as u64, &vec![0; truncated.len() * CHECKSUM_BYTES])?;
+            self.file
+                .write_at(block_offsets(truncated.start).checksum as u64, &vec![0; truncated.len() * CHECKSUM_BYTES])?;
         }
         self.file.set_len(file_length(blocks) as u64)?;
         if before == 0 && blocks > 0 {
@@ -497,7 +501,10 @@ mod tests {
                 backend.set_len((count * BLOCK_BYTES) as u64).unwrap();
                 backend.read_blocks(0, &mut read, UnwrittenBlocks::Accept).unwrap();
                 let (kept, regrown) = read.split_at(kept_blocks * BLOCK_BYTES);
-                assert!(kept == &data[..kept.len()] && regrown.iter().all(|byte| *byte == 0), "{kept_blocks} of {count} blocks");
+                assert!(
+                    kept == &data[..kept.len()] && regrown.iter().all(|byte| *byte == 0),
+                    "{kept_blocks} of {count} blocks"
+                );
             }
             assert!(!has_older_layout(&*backend.file).unwrap());
         }

@@ -244,7 +244,8 @@ impl DeferredRows {
     }
 
     fn row_at(&self, slot: Slot) -> DeferredRow<'_> {
-        DeferredRow::decode(&mut &self.run_of(slot).bytes[slot.offset as usize..]).expect("a slot points to a complete row")
+        DeferredRow::decode(&mut &self.run_of(slot).bytes[slot.offset as usize..])
+            .expect("a slot points to a complete row")
     }
 
     /// Returns the range of indices in `slots` in which `key` would be found, according to the sparse index `fences`.
@@ -298,7 +299,8 @@ impl DeferredRows {
         remaining.runs.push(run);
 
         let count = ((all.len() as f64 * share).ceil() as usize).max(rows_min).min(rows_max).min(all.len());
-        let first_later = remaining.first_run + remaining.runs.partition_point(|run| run.flush <= self.round_start) as u32;
+        let first_later =
+            remaining.first_run + remaining.runs.partition_point(|run| run.flush <= self.round_start) as u32;
         let next = all.iter().position(|slot| slot.run < first_later);
         let first = next.unwrap_or(0);
         let end = all.len().min(first + count);

@@ -147,7 +147,8 @@ impl Flush {
         let (long, short): (Vec<_>, Vec<_>) = flush.rows.iter().partition(|row| flush.is_long(row));
         let in_tree = short.into_iter().map(row_cost).sum::<usize>() + long.len() * 2 * ROW_OVERHEAD_BYTES;
         let in_value_log = long.into_iter().map(row_cost).sum::<usize>();
-        flush.steps_done_and_total.1 = in_value_log.div_ceil(flush.step_bytes()) + in_tree.div_ceil(flush.tree_step_bytes());
+        flush.steps_done_and_total.1 =
+            in_value_log.div_ceil(flush.step_bytes()) + in_tree.div_ceil(flush.tree_step_bytes());
         flush
     }
 
@@ -352,7 +353,9 @@ impl Flush {
 
     /// Writes about `bytes` of rows to redb in one transaction. Returns whether they were the last rows.
     fn write_tree(&mut self, tree: &mut Tree, mut bytes: usize) -> Result<bool, EngineError> {
-        let FlushPhase::WriteTree(run, spans, remaining) = &self.phase else { unreachable!("the flush is in its last phase") };
+        let FlushPhase::WriteTree(run, spans, remaining) = &self.phase else {
+            unreachable!("the flush is in its last phase")
+        };
         let fits = |row: &&Row| {
             let fits = bytes > 0;
             bytes = bytes.saturating_sub(row_cost(row));
@@ -375,7 +378,10 @@ impl Flush {
         if has_pointers && is_last {
             let oldest = remaining.oldest_flush.unwrap_or(FlushNumber::MAX);
             runs::save(self.number, run, (remaining.round_start, spans), &transaction).map_err(EngineError::disk)?;
-            planted!(DeleteDeferredRowsEarly, runs::remove_before(self.number, &transaction).map_err(EngineError::disk)?);
+            planted!(
+                DeleteDeferredRowsEarly,
+                runs::remove_before(self.number, &transaction).map_err(EngineError::disk)?
+            );
             runs::remove_before(oldest, &transaction).map_err(EngineError::disk)?;
             planted!(FreeExtentOfDeferredRows, let oldest = FlushNumber::MAX);
             free = tree.extents.free_empty(oldest);

@@ -142,7 +142,10 @@ impl Tree {
         let read = self.database.begin_read().map_err(EngineError::disk)?;
         let (extents, gaps) = Extents::open(&read, length).map_err(EngineError::disk)?;
         if length < extents.end() {
-            return Err(EngineError::corruption(format!("{}: the value log is truncated: it ends before its last value", path.display())));
+            return Err(EngineError::corruption(format!(
+                "{}: the value log is truncated: it ends before its last value",
+                path.display()
+            )));
         }
         let last_run = runs::last_flush(&read).map_err(EngineError::disk)?;
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
@@ -168,9 +171,7 @@ impl Tree {
     /// removed only at the end, and until then they shadow the merged rows with identical values.
     fn merge_all_runs(&mut self) -> Result<(), EngineError> {
         probe!(Engine, "a start moves the deferred rows into the tree, since it has less memory");
-        log::info!(
-            "limits.memory-max is lower than before: writing the deferred rows from memory to the data file"
-        );
+        log::info!("limits.memory-max is lower than before: writing the deferred rows from memory to the data file");
         let begin_read = |database: &Database| database.begin_read().map_err(EngineError::disk);
         let mut merge = RunMerger::new(&begin_read(&self.database)?).map_err(EngineError::disk)?;
         loop {

@@ -111,7 +111,11 @@ fn write_table(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWr
 
 /// Bulk-inserts the leading rows, if enough of them are new and have no existing row between them. Returns how many
 /// were inserted. A cursor fills each leaf completely, whereas `insert` splits leaves in the middle.
-fn insert_into_gap(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWritten) -> Result<usize, EngineError> {
+fn insert_into_gap(
+    tree_table: &mut WritableTable,
+    rows: &[Row],
+    on_written: OnRowWritten,
+) -> Result<usize, EngineError> {
     let mut gap = tree_table.lower_bound_mut(Bound::Included(&rows[0].1[..])).map_err(EngineError::disk)?;
     let end = gap.peek_next().map_err(EngineError::disk)?.map(|(key, _)| Key::new(key.value()));
     let fits = |(_, key, new): &&Row| new.is_some() && end.as_ref().is_none_or(|end| key < end);
@@ -128,7 +132,11 @@ fn insert_into_gap(tree_table: &mut WritableTable, rows: &[Row], on_written: OnR
 
 /// Applies the leading deletions in bulk, up to the first existing row that is not being deleted. Returns how many were
 /// applied. `retain_in` frees whole leaves, whereas `remove` and a cursor modify a leaf for each row.
-fn remove_adjacent_rows(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWritten) -> Result<usize, EngineError> {
+fn remove_adjacent_rows(
+    tree_table: &mut WritableTable,
+    rows: &[Row],
+    on_written: OnRowWritten,
+) -> Result<usize, EngineError> {
     planted!(FlushNoRemovals, return Ok(0));
     let first = &rows[0].1[..];
     let mut tree = tree_table.range(first..).map_err(EngineError::disk)?;

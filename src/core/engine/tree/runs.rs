@@ -55,7 +55,8 @@ pub fn last_flush(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Er
 /// Loads the rows that wait in the file's sorted runs to be merged into the B-tree. Returns `None` if the runs exceed
 /// `bytes_max` bytes.
 pub fn open(transaction: &ReadTransaction, mut bytes_max: usize) -> Result<Option<DeferredRows>, redb::Error> {
-    let (table, mut encoded, mut flushes_with_slice) = (transaction.open_table(RUNS)?, BTreeMap::<_, Vec<u8>>::new(), Vec::new());
+    let (table, mut encoded, mut flushes_with_slice) =
+        (transaction.open_table(RUNS)?, BTreeMap::<_, Vec<u8>>::new(), Vec::new());
     for chunk in table.iter()? {
         let (key, chunk) = chunk?;
         let (flush, nth) = key.value();

@@ -30,8 +30,9 @@ pub fn put_wal_position(transaction: &WriteTransaction, position: WalPosition) -
 pub fn read_wal_position(transaction: &ReadTransaction) -> Result<WalPosition, EngineError> {
     let row =
         transaction.open_table(WAL_POSITION).map_err(EngineError::disk)?.get_owned(()).map_err(EngineError::disk)?;
-    let (number, checksum) =
-        row.ok_or_else(|| EngineError::CorruptRow("the data file lacks the WAL position of its last batch".into()))?.value();
+    let (number, checksum) = row
+        .ok_or_else(|| EngineError::CorruptRow("the data file lacks the WAL position of its last batch".into()))?
+        .value();
     Ok(WalPosition { number: BatchNumber(number), checksum })
 }
 

@@ -23,8 +23,9 @@ impl WideReads {
     /// Returns the byte range to read when a scan misses `page`: a whole aligned window if the page is near a recent
     /// read, and otherwise only the page.
     pub fn widen(&mut self, page: Range<u64>) -> Range<u64> {
-        let is_near =
-            |read: &Range<u64>| read.start <= page.end + ADJACENT_DISTANCE_BYTES_MAX && page.start <= read.end + ADJACENT_DISTANCE_BYTES_MAX;
+        let is_near = |read: &Range<u64>| {
+            read.start <= page.end + ADJACENT_DISTANCE_BYTES_MAX && page.start <= read.end + ADJACENT_DISTANCE_BYTES_MAX
+        };
         // Ignore an earlier read of this same page. A scan also misses a page whose read is still in flight, which is
         // no evidence of sequential access.
         let read = match self.0.iter().position(|read| *read != page && is_near(read)) {

@@ -139,7 +139,9 @@ impl Extents {
     /// -1 if it was removed.
     pub fn update_live_bytes(&mut self, key: &[u8], row: &[u8], sign: i64) -> Result<(), EngineError> {
         let StoredValue::Pointer(pointer) = StoredValue::parse(row)? else { return Ok(()) };
-        let unknown = || EngineError::Disk(format!("no extent accounts for the value at byte {} of the value log", pointer.offset));
+        let unknown = || {
+            EngineError::Disk(format!("no extent accounts for the value at byte {} of the value log", pointer.offset))
+        };
         let (offset, extent) = self.used.range_mut(..pointer.offset).next_back().ok_or_else(unknown)?;
         let live = extent.live_bytes.checked_add_signed(sign * pointer.record_bytes(key) as i64);
         extent.live_bytes = live.filter(|_| pointer.offset <= offset + extent.bytes).ok_or_else(unknown)?;

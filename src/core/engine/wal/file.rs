@@ -175,8 +175,10 @@ impl WalFile {
         let mut bytes = vec![0; file.len().map_err(EngineError::disk)? as usize];
         file.read_at(0, &mut bytes).map_err(EngineError::disk)?;
         let truncated_error = || missing_batches_error(path);
-        let (header, segments) =
-            bytes.split_at_checked(HEADER_BYTES).filter(|(_, segments)| !segments.is_empty()).ok_or_else(truncated_error)?;
+        let (header, segments) = bytes
+            .split_at_checked(HEADER_BYTES)
+            .filter(|(_, segments)| !segments.is_empty())
+            .ok_or_else(truncated_error)?;
         let segment_bytes = segments.len() / 2;
         let durable = decode_header(header).unwrap_or(u64::MAX);
         let segments: [&[u8]; 2] = segments.split_at(segment_bytes).into();
@@ -201,7 +203,8 @@ impl WalFile {
             let mut synced = 0;
             (wal.segment, wal.offset) = (segment, 0);
             for record in records {
-                let batch = record.decode(&rows).ok_or_else(|| error("this build cannot decode a write-ahead log record"))?;
+                let batch =
+                    record.decode(&rows).ok_or_else(|| error("this build cannot decode a write-ahead log record"))?;
                 if is_start_marker(&batch) {
                     rows = layers::clear_new_flags(rows);
                 }

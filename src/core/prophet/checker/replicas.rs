@@ -106,7 +106,8 @@ fn check_learner(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, 
     let store = learner.store;
     probe!(Membership, "Prophet finds a learner without an operator");
     let silent_reason = || format!("the learner {replica} is on {store}, which is silent");
-    let lost = cluster.replacement_reason(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(silent_reason));
+    let lost =
+        cluster.replacement_reason(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(silent_reason));
     match (lost, is_wanted) {
         (None, true) if heartbeat.caught_up.contains(&replica) => {
             let draft = OperatorDraft::new(OperatorKind::Repair, format!("the learner {replica} has caught up"));
@@ -175,7 +176,8 @@ fn remove_quarantined_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Op
     {
         return None;
     }
-    let reason = format!("{} on {} is quarantined, and no other store can host its replacement", old.replica, old.store);
+    let reason =
+        format!("{} on {} is quarantined, and no other store can host its replacement", old.replica, old.store);
     Some(CheckResult::NeedsOperator(OperatorDraft {
         remove: Some(old.replica),
         ..OperatorDraft::new(OperatorKind::Repair, reason)

@@ -38,10 +38,7 @@ impl MetaBeforeCommand {
             );
         }
         for id in old.dropped_shards.keys() {
-            invariant!(
-                new.dropped_shards.contains_key(id) && !new.shards.contains_key(id),
-                "merged {id} reappeared"
-            );
+            invariant!(new.dropped_shards.contains_key(id) && !new.shards.contains_key(id), "merged {id} reappeared");
         }
         for (id, shard) in &new.shards {
             let is_older = old.shards.get(id).is_some_and(|known| shard.epoch.is_older_than(known.epoch));
@@ -51,7 +48,10 @@ impl MetaBeforeCommand {
             self.check_store(store, new);
         }
         let is_same_policy = old.users == new.users && old.header.settings == new.header.settings;
-        invariant!(is_same_policy || self.has_new_policy_version(new), "users or settings changed without advancing the id counter");
+        invariant!(
+            is_same_policy || self.has_new_policy_version(new),
+            "users or settings changed without advancing the id counter"
+        );
     }
 
     /// Whether the command advanced the policy stamp (the version number of users, settings and drains). Always true at
@@ -66,8 +66,14 @@ impl MetaBeforeCommand {
         invariant!(store.is_some(), "{id} disappeared or changed its data directory");
         let Some(state) = store.map(|store| store.state).filter(|state| *state != old.state) else { return };
         invariant!(self.sets_store_state, "{id} became {state:?} without a SetStoreState command");
-        invariant!(!old.state.is_gone() || state == StoreState::Removed, "{id} was lost or removed, but became {state:?}");
+        invariant!(
+            !old.state.is_gone() || state == StoreState::Removed,
+            "{id} was lost or removed, but became {state:?}"
+        );
         let is_drain = [old.state, state].contains(&StoreState::Draining);
-        invariant!(!is_drain || self.has_new_policy_version(new), "the drain of {id} changed without advancing the id counter");
+        invariant!(
+            !is_drain || self.has_new_policy_version(new),
+            "the drain of {id} changed without advancing the id counter"
+        );
     }
 }

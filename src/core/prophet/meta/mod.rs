@@ -117,7 +117,9 @@ impl MetaMachine {
         // A bootstrap interrupted by a crash may have left the first member's row behind. Delete it first, since the
         // new checksum does not include it.
         batch.delete(Table::Data, rows::row_key(MEMBER, founder.id.0));
-        machine.put_row(MEMBER, founder.id.0, founder, batch).expect("the row is read from the batch, which cannot fail");
+        machine
+            .put_row(MEMBER, founder.id.0, founder, batch)
+            .expect("the row is read from the batch, which cannot fail");
         machine.members.insert(founder.id, founder.clone());
         machine
     }

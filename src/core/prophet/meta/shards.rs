@@ -129,7 +129,9 @@ impl MetaMachine {
     fn confirm_recovery(&mut self, shard: &Shard, batch: &mut Batch) -> Result<(), EngineError> {
         let is_confirmed =
             |target: &Shard| target.id == shard.id && target.epoch.quorum_losses() <= shard.epoch.quorum_losses();
-        let Some(recovery_entry) = self.recoveries.values_mut().find(|recovery| recovery.new_shards.iter().any(is_confirmed)) else {
+        let Some(recovery_entry) =
+            self.recoveries.values_mut().find(|recovery| recovery.new_shards.iter().any(is_confirmed))
+        else {
             return Ok(());
         };
         recovery_entry.new_shards.retain(|target| !is_confirmed(target));

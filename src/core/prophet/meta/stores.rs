@@ -9,7 +9,10 @@ use crate::{
 
 impl MetaMachine {
     /// Returns the lowest value of `version_of` among the stores that are not lost or removed.
-    pub(in crate::prophet) fn lowest_version(&self, version_of: impl Fn(&StoreInfo) -> ClusterVersion) -> ClusterVersion {
+    pub(in crate::prophet) fn lowest_version(
+        &self,
+        version_of: impl Fn(&StoreInfo) -> ClusterVersion,
+    ) -> ClusterVersion {
         let in_use = self.stores.values().filter(|store| !store.state.is_gone());
         in_use.map(version_of).min().unwrap_or_default()
     }

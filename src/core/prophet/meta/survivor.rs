@@ -80,7 +80,11 @@ impl MetaMachine {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let mut known = self.knowledge();
-        probe!(Recovery, from_nodes.stamp() > known.stamp(), "a member of Prophet that goes on alone gets a newer policy");
+        probe!(
+            Recovery,
+            from_nodes.stamp() > known.stamp(),
+            "a member of Prophet that goes on alone gets a newer policy"
+        );
         known.merge(from_nodes);
         let ClusterKnowledge { stores, mut shards, version, policy, .. } = known;
         self.header.version = version;

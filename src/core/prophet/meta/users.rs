@@ -72,5 +72,6 @@ fn validation_error(user: &User) -> Option<String> {
     // the same commands.
     let counted = user.grants.len() + usize::from(user.keyspace.is_some());
     let exceeds_limits = is_long || counted > GRANTS_MAX;
-    exceeds_limits.then(|| format!("a user may have at most {GRANTS_MAX} prefixes, of at most {PREFIX_BYTES_MAX} bytes each"))
+    exceeds_limits
+        .then(|| format!("a user may have at most {GRANTS_MAX} prefixes, of at most {PREFIX_BYTES_MAX} bytes each"))
 }

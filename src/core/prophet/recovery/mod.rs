@@ -207,7 +207,8 @@ impl Prophet {
         };
         let mut recoveries = self.meta().into_iter().flat_map(|meta| meta.recoveries());
         recoveries.any(|recovery| {
-            let is_unfinished = recovery.new_shards.iter().any(|target| target.id == shard && !self.is_recovered(target));
+            let is_unfinished =
+                recovery.new_shards.iter().any(|target| target.id == shard && !self.is_recovered(target));
             is_unfinished && report.quarantined.contains(&(recovery.shard, recovery.replica))
         })
     }
@@ -237,7 +238,8 @@ impl Prophet {
     /// `shard`.
     pub(super) fn is_being_recovered(&self, shard: ShardId) -> bool {
         let is_unfinished = |target: &Shard| target.id == shard && !self.is_recovered(target);
-        self.pending_recoveries().any(|recovery| recovery.shard == shard || recovery.new_shards.iter().any(is_unfinished))
+        self.pending_recoveries()
+            .any(|recovery| recovery.shard == shard || recovery.new_shards.iter().any(is_unfinished))
     }
 
     /// Whether a leader has reported the shard with its post-recovery epoch.

@@ -61,8 +61,10 @@ impl Prophet {
         let silent: Vec<_> = in_use().filter(|store| !has_reported(&store.id)).collect();
         let reported: Vec<_> =
             in_use().filter_map(|store| Some((store.id, self.leader.view().stores.get(&store.id)?))).collect();
-        let reports: Vec<_> =
-            reported.iter().flat_map(|(store, reported)| reported.leaderless.iter().map(|replica| (*store, replica))).collect();
+        let reports: Vec<_> = reported
+            .iter()
+            .flat_map(|(store, reported)| reported.leaderless.iter().map(|replica| (*store, replica)))
+            .collect();
         let led = self.leader.view().shards.values().map(|heartbeat| &heartbeat.route.shard);
         let to_replan = self.shards_to_replan(round);
         let needs_replan = |shard: &Shard| to_replan.iter().any(|target| target.id == shard.id);
@@ -136,12 +138,16 @@ impl Prophet {
             .any(|(shard, _)| !without_quorum.contains(shard) && !round.queried_shards.contains(shard))
         {
             let waiting = drafts.iter().flat_map(|draft: &RecoveryDraft| &draft.shards).chain(&without_data);
-            plan.blocked
-                .extend(waiting.map(|shard| (shard.id, "its majority is lost, and the stores are being asked for its data".into())));
+            plan.blocked.extend(
+                waiting.map(|shard| {
+                    (shard.id, "its majority is lost, and the stores are being asked for its data".into())
+                }),
+            );
             return plan;
         }
-        let is_report_complete =
-            |reported: &ReportedStore| reported.leaderless.len().max(reported.orphaned_ranges.len()) < LeaderlessReplica::MAX;
+        let is_report_complete = |reported: &ReportedStore| {
+            reported.leaderless.len().max(reported.orphaned_ranges.len()) < LeaderlessReplica::MAX
+        };
         let is_complete = silent.is_empty() && reported.iter().all(|(_, reported)| is_report_complete(reported));
         plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
         for range in gaps {
@@ -161,13 +167,16 @@ impl Prophet {
         let members: BTreeSet<_> = kept.flat_map(|shard| &shard.peers).map(|peer| peer.replica).collect();
         let (lagging, mut sources): (Vec<_>, Vec<_>) =
             reports.iter().copied().partition(|(_, replica)| members.contains(&replica.replica));
-        sources.extend(reported.iter().flat_map(|(store, reported)| reported.orphaned_ranges.iter().map(|rows| (*store, rows))));
+        sources.extend(
+            reported.iter().flat_map(|(store, reported)| reported.orphaned_ranges.iter().map(|rows| (*store, rows))),
+        );
         let mut empty = Vec::new();
         while let Some(mut shard) = without_data.pop_front() {
             if let Some((store, _)) = lagging.iter().find(|(_, replica)| replica.shard.range.overlaps(&shard.range)) {
                 // A range without a known shard has no id under which to list it as blocked.
                 if !shard.peers.is_empty() {
-                    let reason = format!("{} has its rows in a replica that has yet to catch up", self.store_name(*store));
+                    let reason =
+                        format!("{} has its rows in a replica that has yet to catch up", self.store_name(*store));
                     plan.blocked.push((shard.id, format!("its majority is lost, and {reason}")));
                 }
                 undecided.push(shard.range);

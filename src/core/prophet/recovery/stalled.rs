@@ -38,7 +38,11 @@ impl Prophet {
     /// split off. Each shard is trimmed to exclude those keys.
     pub(super) fn shards_to_replan(&self, round: &RecoveryRound) -> Vec<Shard> {
         let unexecuted = round.withheld.iter().filter(|withheld| self.is_unexecuted(&withheld.order, round));
-        unexecuted.flat_map(|withheld| &withheld.trimmed_shards).filter(|shard| !self.is_superseded(shard)).cloned().collect()
+        unexecuted
+            .flat_map(|withheld| &withheld.trimmed_shards)
+            .filter(|shard| !self.is_superseded(shard))
+            .cloned()
+            .collect()
     }
 
     /// Whether the target store's heartbeat shows that it has not executed the recovery `order`. Only heartbeats from
@@ -47,8 +51,11 @@ impl Prophet {
         let report = self.leader.view().stores.get(&order.new_shards[0].peers[0].store);
         report.filter(|report| self.now.since(report.received_at) < self.now.since(round.started_at) / 2).is_some_and(
             |report| {
-                let has_source =
-                    report.leaderless.iter().chain(&report.orphaned_ranges).any(|replica| replica.replica == order.replica);
+                let has_source = report
+                    .leaderless
+                    .iter()
+                    .chain(&report.orphaned_ranges)
+                    .any(|replica| replica.replica == order.replica);
                 has_source || order.replica.is_none() && report.shards_without_data.contains(&order.shard)
             },
         )

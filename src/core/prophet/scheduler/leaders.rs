@@ -85,10 +85,9 @@ fn pick_transfer_from(
     let source_count = *counts.get(&source)?;
     // After the transfer, the source must still have at least as many leaders as the target.
     let eligible_count = |target| {
-        counts
-            .get(&target)
-            .copied()
-            .filter(|target_count| source_count - target_count > gap && cluster.leader_move_blocker(source, target).is_none())
+        counts.get(&target).copied().filter(|target_count| {
+            source_count - target_count > gap && cluster.leader_move_blocker(source, target).is_none()
+        })
     };
     let successors = cluster.view.led_by(source).flat_map(|heartbeat| {
         let fit = heartbeat.route.shard.peers.iter().filter(move |peer| heartbeat.caught_up.contains(&peer.replica));
@@ -96,7 +95,8 @@ fn pick_transfer_from(
     });
     let successors = successors.filter(|(.., heartbeat)| is_movable(cluster, heartbeat));
     let successors = successors.filter(|(.., heartbeat)| !cluster.view.traffic.is_busy(heartbeat.route.shard.id));
-    let (target_count, successor, heartbeat) = successors.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.store.cmp(&b.1.store)))?;
+    let (target_count, successor, heartbeat) =
+        successors.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.store.cmp(&b.1.store)))?;
     let reason = format!("{source} leads {source_count} shards, {} leads {target_count}", successor.store);
     let draft = OperatorDraft {
         transfer_to: Some(successor.replica),
@@ -135,7 +135,10 @@ pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String 
                 format!("the replica on {} has not caught up, or answers too late", peer.store)
             }
             (Some(target_count), _) => {
-                format!("{} leads {target_count} shards, and is next to lead this one unless another comes first", peer.store)
+                format!(
+                    "{} leads {target_count} shards, and is next to lead this one unless another comes first",
+                    peer.store
+                )
             }
         });
     reasons.collect::<Vec<_>>().join("; ")

@@ -141,8 +141,9 @@ fn best_move(
         .take_while(|target| target.load + weight / cluster.view.capacity_share(target.store) <= average);
     let affinity = |store| cluster.view.copysets.affinity(store, others);
     let source_affinity = affinity(source);
-    let moves =
-        once(lowest).chain(further).map(|target| ReplicaMove { target, affinity_gain: affinity(target.store) - source_affinity });
+    let moves = once(lowest)
+        .chain(further)
+        .map(|target| ReplicaMove { target, affinity_gain: affinity(target.store) - source_affinity });
     moves.max_by_key(ReplicaMove::sort_key)
 }
 

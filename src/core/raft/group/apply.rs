@@ -46,7 +46,10 @@ impl<M: Machine> Group<M> {
                 batch.roll_back(savepoint);
                 out.outcomes.truncate(outcomes);
                 out.trace_events.truncate(trace_event_count);
-                self.machine.as_mut().expect("only an initialised replica applies entries").roll_back(&self.apply_state.machine, is_cold)?;
+                self.machine
+                    .as_mut()
+                    .expect("only an initialised replica applies entries")
+                    .roll_back(&self.apply_state.machine, is_cold)?;
             } else {
                 stall = None;
                 self.apply_queue.record_applied();
@@ -173,7 +176,8 @@ impl<M: Machine> Group<M> {
 }
 
 fn change_membership(raft: &mut Node, entry: &Entry) -> Result<ConfState, EngineError> {
-    let corruption_error = |error: String| EngineError::CorruptRow(format!("membership entry {}: {error}", entry.index));
+    let corruption_error =
+        |error: String| EngineError::CorruptRow(format!("membership entry {}: {error}", entry.index));
     let change = ConfChange::parse_from_bytes(&entry.data).map_err(|error| corruption_error(error.to_string()))?;
     raft.apply_conf_change(&change).map_err(|error| corruption_error(error.to_string()))
 }

@@ -291,7 +291,8 @@ impl ApplyQueue {
     pub fn stall_at(&mut self, key: Bytes, earlier: Option<Box<CorruptValueStall>>) {
         probe!(Corruption, "a replica stalls at an entry that needs a damaged value");
         let needs_snapshot = earlier.is_some_and(|earlier| earlier.key == key && earlier.needs_snapshot);
-        let stall = CorruptValueStall { key, may_retry: false, needs_snapshot, awaits_deletion: false, must_discard: false };
+        let stall =
+            CorruptValueStall { key, may_retry: false, needs_snapshot, awaits_deletion: false, must_discard: false };
         self.stall = Some(Box::new(stall));
     }
 

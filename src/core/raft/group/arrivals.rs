@@ -17,7 +17,8 @@ impl<M: Machine> Group<M> {
     /// each append reports the commit of the previous one.
     pub fn record_arrival(&mut self, message: &Message, now: Instant) {
         if let Some(last) = message.entries.last().filter(|_| message.get_msg_type() == MessageType::MsgAppend) {
-            self.append_arrivals = [self.append_arrivals[1], AppendArrival { term: message.term, index: last.index, at: now }];
+            self.append_arrivals =
+                [self.append_arrivals[1], AppendArrival { term: message.term, index: last.index, at: now }];
             self.first_received_index = self.first_received_index.min(message.entries[0].index);
         }
     }
@@ -29,6 +30,9 @@ impl<M: Machine> Group<M> {
         if index < self.first_received_index {
             return None;
         }
-        self.append_arrivals.iter().find(|arrival| arrival.term == term && arrival.index >= index).map(|arrival| arrival.at)
+        self.append_arrivals
+            .iter()
+            .find(|arrival| arrival.term == term && arrival.index >= index)
+            .map(|arrival| arrival.at)
     }
 }

@@ -16,7 +16,9 @@ impl<M: Machine> Group<M> {
         let budget = std::mem::replace(&mut self.log_bytes_max, u64::MAX);
         let retention_index = self.snapshot_retention_index();
         let log = self.raft.store();
-        if !self.apply_state.is_initialised() || retention_index.is_some_and(|retention_index| retention_index <= log.truncated()) {
+        if !self.apply_state.is_initialised()
+            || retention_index.is_some_and(|retention_index| retention_index <= log.truncated())
+        {
             return false;
         }
         let applied = applied_in_view.min(self.apply_state.applied);

@@ -56,8 +56,8 @@ impl<M: Machine> Group<M> {
             {
                 let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
                 let mut leader_entries = [(message.index, message.log_term)].into_iter().chain(entries);
-                if let Some((index, _)) =
-                    leader_entries.find(|(index, term)| *index <= committed && self.conflicts_with_committed(*index, *term))
+                if let Some((index, _)) = leader_entries
+                    .find(|(index, term)| *index <= committed && self.conflicts_with_committed(*index, *term))
                 {
                     probe!(Fencing, "a follower finds that its log has forked");
                     self.log_fork_check.found_at = Some(index);

@@ -19,10 +19,17 @@ impl<M: Machine> Group<M> {
         let committed = raft.raft_log.committed;
         let last = raft.raft_log.last_index();
         let applied = row.applied;
-        assert!(applied <= committed && committed <= last, "{shard}: indexes out of order: applied {applied}, committed {committed}, last {last}");
+        assert!(
+            applied <= committed && committed <= last,
+            "{shard}: indexes out of order: applied {applied}, committed {committed}, last {last}"
+        );
         assert_eq!(raft.raft_log.applied, applied, "{shard}: applied index differs from that of raft-rs");
         let truncated = raft::Storage::term(log, row.truncated).ok();
-        assert_eq!((log.truncated(), truncated), (row.truncated, Some(row.truncated_term)), "{shard}: truncated index or term differs between the log and the apply state");
+        assert_eq!(
+            (log.truncated(), truncated),
+            (row.truncated, Some(row.truncated_term)),
+            "{shard}: truncated index or term differs between the log and the apply state"
+        );
         assert!(log.term_and_vote().0 <= raft.term, "{shard}: the term on disk is later than {}", raft.term);
     }
 
@@ -32,8 +39,16 @@ impl<M: Machine> Group<M> {
         let shard = self.shard;
         let row = &self.apply_state;
         let has = |id: &u64, role| machine.peer(ReplicaId(*id)).is_some_and(|peer| peer.role == role);
-        assert!(row.voters.iter().all(|id| has(id, PeerRole::Voter)), "{shard}: the descriptor does not match the voters {:?}", row.voters);
-        assert!(row.learners.iter().all(|id| has(id, PeerRole::Learner)), "{shard}: the descriptor does not match the learners {:?}", row.learners);
+        assert!(
+            row.voters.iter().all(|id| has(id, PeerRole::Voter)),
+            "{shard}: the descriptor does not match the voters {:?}",
+            row.voters
+        );
+        assert!(
+            row.learners.iter().all(|id| has(id, PeerRole::Learner)),
+            "{shard}: the descriptor does not match the learners {:?}",
+            row.learners
+        );
         assert!(!self.is_leader() || row.voters.contains(&row.replica.0), "{shard}: the leader is not a voter");
     }
 

@@ -46,7 +46,10 @@ impl<M: Machine> Group<M> {
     pub fn on_store_down(&mut self, store: StoreId) -> bool {
         let leader = ReplicaId(self.raft.leader_id);
         let leader_store = self.machine.as_ref().and_then(|machine| machine.peer(leader)).map(|peer| peer.store);
-        if self.is_leader() || leader_store != Some(store) || !self.apply_state.voters.contains(&self.apply_state.replica.0) {
+        if self.is_leader()
+            || leader_store != Some(store)
+            || !self.apply_state.voters.contains(&self.apply_state.replica.0)
+        {
             return false;
         }
         self.wake();

@@ -20,10 +20,10 @@ mod messages;
 mod peers;
 mod quiescence;
 mod quorum_loss;
+mod ready_cycle;
 mod rounds;
 mod snapshot;
 mod stall;
-mod ready_cycle;
 mod witness;
 
 pub(crate) use apply_queue::PrefetchOutcome;
@@ -469,7 +469,8 @@ impl<M: Machine> Group<M> {
                 let progress = raft.prs().get(id).expect("the id comes from the progress tracker");
                 let silent = self.silent_ticks(id);
                 let is_silent = self.is_silent(id);
-                let has_retained_entries = progress.matched >= kept_from && progress.state != raft::ProgressState::Snapshot;
+                let has_retained_entries =
+                    progress.matched >= kept_from && progress.state != raft::ProgressState::Snapshot;
                 let is_responsive = !is_silent && !self.is_slow(id) && !self.peers.is_unreachable(id);
                 if id == raft.id || has_retained_entries && is_responsive {
                     status.caught_up.push(ReplicaId(id));

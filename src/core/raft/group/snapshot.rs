@@ -111,7 +111,8 @@ impl<M: Machine> Group<M> {
             return Ok(());
         }
         let row = ApplyState::read(view, self.shard)?.filter(|row| row.is_initialised());
-        let row = row.ok_or_else(|| EngineError::CorruptRow(format!("{}: the leader has no apply state", self.shard)))?;
+        let row =
+            row.ok_or_else(|| EngineError::CorruptRow(format!("{}: the leader has no apply state", self.shard)))?;
         let snapshot = snapshot(&row, encode(&(row.rolling_hash, M::snapshot(&row.machine, view)?)));
         for mut message in placeholders.into_iter().filter(|message| message.term == self.raft.term) {
             message.set_snapshot(snapshot.clone());
@@ -128,7 +129,11 @@ impl<M: Machine> Group<M> {
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
         let metadata = snapshot.get_metadata();
-        assert!(metadata.index > self.apply_state.applied, "{}: snapshot index is not above the applied index", self.shard);
+        assert!(
+            metadata.index > self.apply_state.applied,
+            "{}: snapshot index is not above the applied index",
+            self.shard
+        );
         let (rolling_hash, data): (u64, Vec<u8>) = decode(&snapshot.data)?;
         let mut machine = M::install_snapshot(&data, batch)?;
         let conf = metadata.get_conf_state().clone();

@@ -68,7 +68,11 @@ impl<M: Machine> Group<M> {
     /// Removes the corrupt row if [`Self::discard_lost_value`] requested it. Runs just before the entry that needs the
     /// row is retried.
     #[inline]
-    pub(super) fn discard_row(&mut self, stall: Option<&CorruptValueStall>, batch: &mut Batch) -> Result<(), EngineError> {
+    pub(super) fn discard_row(
+        &mut self,
+        stall: Option<&CorruptValueStall>,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
         let Some(key) = stall.and_then(CorruptValueStall::key_to_discard) else { return Ok(()) };
         self.machine.as_mut().expect("only an initialised replica applies entries").discard_corrupt_row(key, batch)
     }

@@ -20,7 +20,10 @@ fn key(shard: ShardId, owner: SessionKey) -> Vec<u8> {
 
 fn parse(key: &[u8]) -> Result<(ShardId, SessionKey), EngineError> {
     let Some((&[shard, session, user], [])) = key.strip_prefix(PREFIX).map(<[u8]>::as_chunks) else {
-        return Err(EngineError::CorruptRow(format!("the key of a client session has an invalid length of {} bytes", key.len())));
+        return Err(EngineError::CorruptRow(format!(
+            "the key of a client session has an invalid length of {} bytes",
+            key.len()
+        )));
     };
     let [shard, session, user] = [shard, session, user].map(u64::from_be_bytes);
     Ok((ShardId(shard), SessionKey { user, session }))

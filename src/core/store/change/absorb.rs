@@ -45,7 +45,8 @@ impl Absorptions {
 
     /// Returns the shards whose replicas are still waiting for the keys of a merge, and stops tracking the others.
     pub fn waiting_shards(&mut self, replicas: &Replicas) -> Vec<ShardId> {
-        self.waiting.retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.pending_range_claim().is_some()));
+        self.waiting
+            .retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.pending_range_claim().is_some()));
         self.waiting.keys().copied().collect()
     }
 
@@ -62,7 +63,9 @@ impl Absorptions {
     #[inline]
     pub fn has_work(&self, arbiter: &MergeKeyArbiter) -> bool {
         let can_proceed = |shard, right| arbiter.are_keys_free(shard, right) || !arbiter.old_owners(right).is_empty();
-        self.waiting.keys().any(|shard| arbiter.awaited_right_shard(*shard).is_some_and(|right| can_proceed(*shard, right)))
+        self.waiting
+            .keys()
+            .any(|shard| arbiter.awaited_right_shard(*shard).is_some_and(|right| can_proceed(*shard, right)))
     }
 }
 
@@ -123,7 +126,9 @@ impl MergeKeyArbiter<'_> {
     pub fn old_owners(&self, right: &Shard) -> Vec<ShardId> {
         let version = |owner: ShardId| match self.replicas.state(owner)? {
             ReplicaState::Serving(open) => Some(open.group.machine()?.shard().epoch.version),
-            ReplicaState::Quarantined(quarantined) if !quarantined.is_removed && !quarantined.replica.is_none() => Some(quarantined.version),
+            ReplicaState::Quarantined(quarantined) if !quarantined.is_removed && !quarantined.replica.is_none() => {
+                Some(quarantined.version)
+            }
             _ => None,
         };
         planted!(MergeWaitsForStaleReplicas, return Vec::new());
@@ -151,7 +156,8 @@ pub fn precheck_absorb(
     replicas: &Replicas,
 ) -> Option<DataReply> {
     let own = replicas.group(shard)?.machine()?;
-    let right_machine = if is_status_check { KvMachine::decode(&right.machine).ok() } else { KvMachine::from_frozen(right) };
+    let right_machine =
+        if is_status_check { KvMachine::decode(&right.machine).ok() } else { KvMachine::from_frozen(right) };
     let invalid = |reason: &str| Some(DataReply::Refused(Refusal::invalid(reason.into())));
     let Some(right) = right_machine.as_ref().map(KvMachine::shard).filter(|right| right.is_valid()) else {
         return invalid("the rows of the frozen shard do not match its checksum");

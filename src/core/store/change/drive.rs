@@ -21,7 +21,7 @@ use crate::{
         tokens::Proposer,
     },
     types::{Epoch, Shard, ShardId, TraceEvent},
-    wire::{SplitOrMergeCommand, FrozenShard, RangeReply, Removal},
+    wire::{FrozenShard, RangeReply, Removal, SplitOrMergeCommand},
 };
 
 impl Store {
@@ -37,8 +37,8 @@ impl Store {
             // being repaired also block the split, because their repair may fail, or may already have failed on another
             // node.
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
-            if let Some((key, _)) =
-                range.and_then(|range| self.disk.corruption.values_in(range).max_by_key(|(_, repair_state)| *repair_state))
+            if let Some((key, _)) = range
+                .and_then(|range| self.disk.corruption.values_in(range).max_by_key(|(_, repair_state)| *repair_state))
             {
                 let refusal = self.disk.corruption.refusal(key);
                 self.jobs.splits.abort(shard, refusal, &mut self.cx);
@@ -93,11 +93,15 @@ impl Store {
         let was_proposed_here = self.jobs.splits.take_proposed_here(shard.id);
         let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);
         let is_quarantined = self.replicas.quarantined(shard.id).is_some();
-        let Some(replica) = local_replica.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
+        let Some(replica) =
+            local_replica.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
             // The new shard's replica was already destroyed, or is quarantined without data, so the rows have no owner.
             self.replicas[left_id].histories.split(&kept, None);
-            let rows = OrphanedRange::new(self.replicas.group(left_id).expect("replica exists after applying a split"), &right);
+            let rows = OrphanedRange::new(
+                self.replicas.group(left_id).expect("replica exists after applying a split"),
+                &right,
+            );
             self.release_rows(&rows, None, batch);
             return Ok(());
         };

@@ -245,7 +245,9 @@ fn is_superseded(ours: &ReplicaState, RaftMessage { to, epoch, .. }: &RaftMessag
     match ours {
         ReplicaState::AwaitingSnapshot(open) | ReplicaState::Serving(open) => epoch.conf_ver > open.group.conf_ver(),
         ReplicaState::Quarantined(quarantined) => {
-            !quarantined.replica.is_none() && to.replica > quarantined.replica && epoch.conf_ver > quarantined.first_conf_ver
+            !quarantined.replica.is_none()
+                && to.replica > quarantined.replica
+                && epoch.conf_ver > quarantined.first_conf_ver
         }
         ReplicaState::Creating(_) | ReplicaState::Installing(..) | ReplicaState::Removing(..) => false,
     }

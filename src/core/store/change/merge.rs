@@ -146,7 +146,9 @@ impl Merges {
     pub fn abort(&mut self, shard: ShardId, reason: &str, out: &mut StoreReady) {
         let reply = match self.jobs.get(&shard).map(|job| &job.stage) {
             Some(MergeStage::CheckingSize) => DataReply::Refused(Refusal::unavailable(format!("{shard} {reason}"))),
-            _ => DataReply::Unknown(format!("{shard} {reason}; if it is already frozen, the merge will still complete")),
+            _ => {
+                DataReply::Unknown(format!("{shard} {reason}; if it is already frozen, the merge will still complete"))
+            }
         };
         self.respond(shard, reply, out);
         self.jobs.remove(&shard);
@@ -179,7 +181,10 @@ impl Merges {
         cx: &mut Context,
     ) -> Result<MergeAction, EngineError> {
         let job = &self.jobs[&shard];
-        assert!(matches!(job.stage, MergeStage::CheckingSize | MergeStage::Sending), "{shard}: merge job is not runnable");
+        assert!(
+            matches!(job.stage, MergeStage::CheckingSize | MergeStage::Sending),
+            "{shard}: merge job is not runnable"
+        );
         if job.absorbed_at.is_some() {
             let right = FrozenShard { machine: job.machine.encode_metadata().into(), rows: Vec::new() };
             self.send_frozen(shard, right, true, cx);
@@ -286,7 +291,9 @@ impl Merges {
         for (shard, job) in &mut self.jobs {
             let is_orphan = job.absorbed_at.is_some_and(|since| cx.now.since(since) > RESPONSE_TIMEOUT);
             match (&job.stage, cx.now.since(job.since)) {
-                _ if is_orphan && replicas.group(*shard).is_none_or(|group| !group.is_leader()) => timed_out.push(*shard),
+                _ if is_orphan && replicas.group(*shard).is_none_or(|group| !group.is_leader()) => {
+                    timed_out.push(*shard)
+                }
                 (MergeStage::BackingOff, age) if age >= RETRY_DELAY => job.stage = MergeStage::Sending,
                 (MergeStage::CheckingSize, age) if age > DRAIN_TIMEOUT => timed_out.push(*shard),
                 (MergeStage::Freezing(_), _) if replicas.group(*shard).is_none() => timed_out.push(*shard),

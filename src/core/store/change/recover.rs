@@ -117,7 +117,8 @@ impl Store {
     fn leaderless_or_matching(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<LeaderlessReplica> {
         let serving =
             self.replicas.groups().filter(|(shard, _)| !self.replicas.is_in_state(*shard, StateKind::Installing));
-        let is_sought = |shard, group| is_learner(group) && self.jobs.recoveries.shards_without_quorum().contains(&shard);
+        let is_sought =
+            |shard, group| is_learner(group) && self.jobs.recoveries.shards_without_quorum().contains(&shard);
         let is_reported = |shard, group| self.is_leaderless(group) || is_sought(shard, group) || is_wanted(shard);
         let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();

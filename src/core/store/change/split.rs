@@ -272,7 +272,11 @@ impl Splits {
         // Reject ids that are already in use: a new shard cannot have a replica on this store yet.
         match ids.filter(|(new, _)| replicas.get(*new).is_none()) {
             Some(ids) => job.stage = SplitStage::IdsAllocated(ids),
-            None => self.abort(shard, Refusal::unavailable("Prophet cannot allocate ids for a split at the moment".into()), cx),
+            None => self.abort(
+                shard,
+                Refusal::unavailable("Prophet cannot allocate ids for a split at the moment".into()),
+                cx,
+            ),
         }
     }
 

@@ -204,7 +204,11 @@ fn decode_machine(shard: ShardId, row: &[u8]) -> Result<Option<KvMachine>, Engin
     Ok(Some(machine))
 }
 
-fn inspect_rows(view: &View, owners: &[(KeyRange, RangeOwner)], inspection: &mut Inspection) -> Result<(), EngineError> {
+fn inspect_rows(
+    view: &View,
+    owners: &[(KeyRange, RangeOwner)],
+    inspection: &mut Inspection,
+) -> Result<(), EngineError> {
     let rows = view.scan(Table::Data, &[], &[])?.map(|row| match row {
         Err(EngineError::CorruptValue(key)) => Ok((key.into(), None)),
         row => row.map(|(key, value)| (key, Some(value))),

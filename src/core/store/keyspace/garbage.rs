@@ -80,7 +80,10 @@ impl Garbage {
     /// Schedules the rows that an aborted snapshot of `shard` wrote into `range` for deletion.
     pub fn add_aborted_snapshot(&mut self, shard: ShardId, range: KeyRange) {
         let earlier = self.ranges.insert((shard, GarbageOrigin::UnfinishedSnapshot), Some(range));
-        assert!(earlier.is_none(), "{shard}: snapshot wrote rows before those of the previous aborted one were deleted");
+        assert!(
+            earlier.is_none(),
+            "{shard}: snapshot wrote rows before those of the previous aborted one were deleted"
+        );
     }
 
     /// Returns the ranges of the snapshots that are marked as unfinished. An aborted snapshot keeps its mark until its

@@ -34,7 +34,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::replica::{Creating, FirstLeader, Installing, OpenReplica, Quarantined, Replica, ReplicaState, StateKind};
 use super::{
-    Store, change::early_messages::EarlyMessages, keyspace::orphaned_ranges::OrphanedRange,
+    Store,
+    change::early_messages::EarlyMessages,
+    keyspace::orphaned_ranges::OrphanedRange,
     panic_guard::{ReplicaFault, catch_replica_fault},
 };
 use crate::{
@@ -139,7 +141,9 @@ impl Store {
     /// Opens the replicas that the last batch created, and delivers the messages that arrived before they existed.
     pub(super) fn open_created_replicas(&mut self, view: &View) -> Result<(), EngineError> {
         while let Some(&shard) = self.replicas.in_state(StateKind::Creating).first() {
-            let ReplicaState::Creating(creating) = self.replicas[shard].state() else { unreachable!("replica is indexed as Creating") };
+            let ReplicaState::Creating(creating) = self.replicas[shard].state() else {
+                unreachable!("replica is indexed as Creating")
+            };
             let first_leader = creating.first_leader;
             let early = self.lifecycle.early_messages.take(shard);
             self.open_replica(shard, view)?;

@@ -128,8 +128,11 @@ impl Readers {
             return Ok(None);
         }
         let miss_count = self.misses.remove(&kind).map_or(0, |missed| missed.count);
-        let blocking_mode =
-            if self.is_enabled && miss_count < CACHE_MISSES_MAX { BlockingMode::NonBlocking } else { BlockingMode::Blocking };
+        let blocking_mode = if self.is_enabled && miss_count < CACHE_MISSES_MAX {
+            BlockingMode::NonBlocking
+        } else {
+            BlockingMode::Blocking
+        };
         let miss = match blocking_mode.run(work) {
             Err(EngineError::NotCached(miss)) => miss,
             result => return result.map(Some),

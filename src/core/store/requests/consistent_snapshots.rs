@@ -28,12 +28,13 @@ use crate::{
     invariant::invariant,
     planted,
     probe::probe,
-    store::{panic_guard::ReplicaFault, 
+    store::{
         Send, StoreReady, Ticket,
         context::Context,
         corruption::CorruptionTracker,
         io::PageResponse,
         lifecycle::replica::{Replica, Replicas},
+        panic_guard::ReplicaFault,
         pinned_view::PinnedView,
         readers::Readers,
         ttl::Ttls,
@@ -41,8 +42,8 @@ use crate::{
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, ShardId, TraceEvent},
     wire::{
-        ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, RefusalCause, OperatorCommand,
-        ShardViewRevision, ShardViewTime,
+        ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, OperatorCommand,
+        RefusalCause, ShardViewRevision, ShardViewTime,
     },
 };
 
@@ -139,7 +140,9 @@ impl PinnedSnapshot {
     }
 
     fn ranges(&self) -> ConsistentSnapshotReply {
-        ConsistentSnapshotReply::ShardViews(self.shard_views.values().map(|shard_view| shard_view.range.clone()).collect())
+        ConsistentSnapshotReply::ShardViews(
+            self.shard_views.values().map(|shard_view| shard_view.range.clone()).collect(),
+        )
     }
 }
 
@@ -291,7 +294,11 @@ impl ConsistentSnapshots {
         let before = self.pinned.insert(id, snapshot);
         assert!(before.is_none(), "consistent snapshot {id} already has a view");
         // The limit is one higher than configured, because the snapshots that scans share have a reserved slot.
-        invariant!(self.pinned.len() <= cx.config.snapshots_max.max(2) + 1, "too many consistent snapshots: {}", self.pinned.len());
+        invariant!(
+            self.pinned.len() <= cx.config.snapshots_max.max(2) + 1,
+            "too many consistent snapshots: {}",
+            self.pinned.len()
+        );
     }
 
     /// Pauses writes for a consistent snapshot that [`Self::admit`] has accepted.
@@ -349,8 +356,7 @@ impl ConsistentSnapshots {
         now: Instant,
         out: &mut StoreReady,
     ) -> Vec<PendingDataRequest> {
-        let Some(WritePause { ticket, since, writes, .. }) = self.pause.take_if(|pause| pause.snapshot_id == id)
-        else {
+        let Some(WritePause { ticket, since, writes, .. }) = self.pause.take_if(|pause| pause.snapshot_id == id) else {
             return Vec::new();
         };
         let duration = now.since(since);
@@ -387,7 +393,10 @@ impl ConsistentSnapshots {
         confirming: BTreeMap<u64, SnapshotShardView>,
     ) -> Option<ConsistentSnapshotReply> {
         let snapshot = self.pinned.get_mut(&id).expect("consistent snapshot exists");
-        assert!(snapshot.candidates.is_none() && snapshot.shard_views.is_empty(), "consistent snapshot {id} has shards before its Resume step");
+        assert!(
+            snapshot.candidates.is_none() && snapshot.shard_views.is_empty(),
+            "consistent snapshot {id} has shards before its Resume step"
+        );
         snapshot.confirming = confirming;
         planted!(ConsistentSnapshotWithoutQuorum, {
             let unconfirmed = std::mem::take(&mut snapshot.confirming).into_values();
@@ -510,7 +519,8 @@ impl ConsistentSnapshots {
             ConsistentSnapshotStep::Rows { keys, .. } => &keys[0],
             _ => unreachable!("only steps that read rows are queued"),
         };
-        let Some((shard_view, view)) = self.pinned.get(&id).and_then(|snapshot| snapshot.shard_view(key)).zip(view) else {
+        let Some((shard_view, view)) = self.pinned.get(&id).and_then(|snapshot| snapshot.shard_view(key)).zip(view)
+        else {
             out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::NotFound });
             return None;
         };
@@ -525,8 +535,10 @@ impl ConsistentSnapshots {
         out: &mut StoreReady,
     ) -> Result<PageResponse, EngineError> {
         let SnapshotPageResult { ticket, snapshot_id, shard, reply, bytes } = read;
-        let shard_view =
-            self.pinned.get(&snapshot_id).and_then(|snapshot| snapshot.shard_views.values().find(|shard_view| shard_view.shard == shard));
+        let shard_view = self
+            .pinned
+            .get(&snapshot_id)
+            .and_then(|snapshot| snapshot.shard_views.values().find(|shard_view| shard_view.shard == shard));
         let is_trusted = shard_view.is_some();
         let stamp = shard_view.and_then(|shard_view| shard_view.unix_millis);
         let mut corruption = None;
@@ -576,7 +588,8 @@ impl ConsistentSnapshots {
     /// Fails the pending leadership confirmations of `shard`, whose raft group is gone.
     pub fn fail_confirmations(&mut self, shard: ShardId, out: &mut StoreReady) {
         let confirming = self.pinned.values().flat_map(|snapshot| &snapshot.confirming);
-        let tokens: Vec<u64> = confirming.filter(|(_, shard_view)| shard_view.shard == shard).map(|(token, _)| *token).collect();
+        let tokens: Vec<u64> =
+            confirming.filter(|(_, shard_view)| shard_view.shard == shard).map(|(token, _)| *token).collect();
         for token in tokens {
             let response = self.confirm_shard_view(token, false);
             out.send_before_commit.extend(response);
@@ -585,7 +598,9 @@ impl ConsistentSnapshots {
 
     /// Stops serving `shard` from all pinned views.
     pub fn remove_shard(&mut self, shard: ShardId) {
-        self.pinned.values_mut().for_each(|snapshot| snapshot.shard_views.retain(|_, shard_view| shard_view.shard != shard));
+        self.pinned
+            .values_mut()
+            .for_each(|snapshot| snapshot.shard_views.retain(|_, shard_view| shard_view.shard != shard));
     }
 
     /// Asserts that a `Resume` request is pending exactly as long as leadership confirmations are.

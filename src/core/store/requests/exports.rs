@@ -24,7 +24,7 @@ use crate::{
         lifecycle::replica::Replicas, pinned_view::PinnedView, readers::Readers,
     },
     types::{Incarnation, ShardId, StoreId},
-    wire::{DataReply, PinnedViewId, OpResult, Refusal, RefusalCause},
+    wire::{DataReply, OpResult, PinnedViewId, Refusal, RefusalCause},
 };
 
 /// The number of ticks without a page request after which an export's view is released. Ten seconds by default.
@@ -119,7 +119,10 @@ impl Exports {
         // If a request is already pending, the router has timed out and retried. Reject the earlier one.
         let earlier = export.pending_request.replace(ExportPageRequest { ticket, from, bytes_max });
         if let Some(ExportPageRequest { ticket, .. }) = earlier {
-            cx.out.reply(ticket, DataReply::Refused(Refusal::unavailable("superseded by a newer request for the same page".into())));
+            cx.out.reply(
+                ticket,
+                DataReply::Refused(Refusal::unavailable("superseded by a newer request for the same page".into())),
+            );
         }
         Ok(())
     }
@@ -133,7 +136,8 @@ impl Exports {
     /// Creates the read job for the export that [`Self::next_page_request`] returned.
     pub fn begin_page(&mut self, number: u64, view: View, replicas: &Replicas, cx: &Context) -> ExportPageJob {
         let export = self.in_progress.get_mut(&number).expect("export has a pending page request");
-        let ExportPageRequest { ticket, from, bytes_max } = export.pending_request.take().expect("export has a pending page request");
+        let ExportPageRequest { ticket, from, bytes_max } =
+            export.pending_request.take().expect("export has a pending page request");
         probe!(Backups, "a later page of an export is read from its held view");
         probe!(
             Backups,

@@ -92,7 +92,8 @@ impl Replica {
     /// Returns the keys in `range` that are known to be locked, in ascending order. Primary locks are skipped, since no
     /// transaction reads their value.
     pub fn locked_keys(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
-        let is_read = |key: &Bytes, queue: &LockQueue| queue.lock.as_ref().is_some_and(|lock| lock.owner.primary != *key);
+        let is_read =
+            |key: &Bytes, queue: &LockQueue| queue.lock.as_ref().is_some_and(|lock| lock.owner.primary != *key);
         let from = (Bound::Included(&range.start[..]), Bound::Unbounded);
         let queues = self.locks.iter().flat_map(move |queues| queues.by_key.range::<[u8], _>(from));
         queues
@@ -144,13 +145,18 @@ impl Replica {
                 op @ (TxnOp::Run(..) | TxnOp::RunSteps(_) | TxnOp::Commit(..)) => {
                     op.keys().find(|key| is_blocked(key, None)).cloned()
                 }
-                TxnOp::Lock(lock_request) => match lock_request.keys.iter().position(|(key, _)| is_blocked(key, Some(lock_request.owner.id))) {
-                    Some(position) if lock_request.waits && position > 0 => {
-                        *op = Arc::new(TxnOp::Lock(LockRequest { keys: lock_request.keys[..position].to_vec(), ..lock_request.clone() }));
-                        None
+                TxnOp::Lock(lock_request) => {
+                    match lock_request.keys.iter().position(|(key, _)| is_blocked(key, Some(lock_request.owner.id))) {
+                        Some(position) if lock_request.waits && position > 0 => {
+                            *op = Arc::new(TxnOp::Lock(LockRequest {
+                                keys: lock_request.keys[..position].to_vec(),
+                                ..lock_request.clone()
+                            }));
+                            None
+                        }
+                        position => position.map(|position| lock_request.keys[position].0.clone()),
                     }
-                    position => position.map(|position| lock_request.keys[position].0.clone()),
-                },
+                }
                 TxnOp::Settle(id, keys) => {
                     for (key, effect) in keys {
                         self.on_release_proposed(key, *id, cx);
@@ -187,8 +193,11 @@ impl Replica {
         let Some(queue) = self.queue_mut(key).filter(|queue| queue.lock.as_ref().is_some_and(is_overdue)) else {
             return;
         };
-        let is_from_coordinator = |op: &TxnOp| matches!(op, TxnOp::Lock(lock_request) if lock_request.owner.id.store == id.store);
-        for (_, request) in queue.writes.extract_if(.., |_, request| matches!(&request.op, Op::Txn(op) if is_from_coordinator(op))) {
+        let is_from_coordinator =
+            |op: &TxnOp| matches!(op, TxnOp::Lock(lock_request) if lock_request.owner.id.store == id.store);
+        for (_, request) in
+            queue.writes.extract_if(.., |_, request| matches!(&request.op, Op::Txn(op) if is_from_coordinator(op)))
+        {
             refuse(request, RefusalCause::Locked.into(), cx);
         }
     }
@@ -317,7 +326,11 @@ impl LockScheduler {
         if let (Op::Txn(op), TxnReply::Observed(observed)) = (&request.op, response)
             && let TxnOp::Lock(lock_request) = &**op
         {
-            lock_request.keys.iter().take(observed.len()).for_each(|(key, _)| replica.record_lock(key.clone(), &lock_request.owner, cx));
+            lock_request
+                .keys
+                .iter()
+                .take(observed.len())
+                .for_each(|(key, _)| replica.record_lock(key.clone(), &lock_request.owner, cx));
         }
         if let (Op::Txn(op), TxnReply::EvaluatedAndCommitted(_, settlements)) = (&request.op, response)
             && let TxnOp::Commit(owner, ..) = &**op
@@ -339,8 +352,12 @@ impl LockScheduler {
             replica.locks.take_if(|queues| queues.by_key.is_empty());
             let Some(queues) = &mut replica.locks else { continue };
             for (key, queue) in &mut queues.by_key {
-                assert!(queue.writes.len() + queue.reads.len() <= cx.waiting.len(), "{shard}: lock queue holds more requests than are pending");
-                expiring.extend(queue.writes.extract_if(..(cutoff, Ticket(0)), |_, _| true).map(|(_, request)| request));
+                assert!(
+                    queue.writes.len() + queue.reads.len() <= cx.waiting.len(),
+                    "{shard}: lock queue holds more requests than are pending"
+                );
+                expiring
+                    .extend(queue.writes.extract_if(..(cutoff, Ticket(0)), |_, _| true).map(|(_, request)| request));
                 expiring.extend(queue.reads.extract_if(.., |request| request.deadline < cutoff));
                 if let Some(lock) = queue.lock.as_mut().filter(|lock| lock.report_at <= cx.now) {
                     lock.report_at = cx.now + LOCK_REPORT_INTERVAL;

@@ -94,7 +94,8 @@ impl Store {
         if let Some(quarantined) = self.replicas.quarantined(shard) {
             return Err(Refusal::unavailable(format!("the replica of {shard} is quarantined: {}", quarantined.reason)));
         }
-        let Some((group, descriptor)) = self.replicas.group(shard).and_then(|group| Some((group, group.machine()?.shard())))
+        let Some((group, descriptor)) =
+            self.replicas.group(shard).and_then(|group| Some((group, group.machine()?.shard())))
         else {
             let routes = self.routes_between(None, op.key());
             return Err(if routes.is_empty() {
@@ -108,7 +109,10 @@ impl Store {
         planted!(ReadAcrossSplit if op.is_read() && epoch_version + 1 == descriptor.epoch.version, let is_stale = false);
         if is_stale {
             let routes = self.routes_between(Some(descriptor), op.key());
-            invariant!(!routes.is_empty() || !descriptor.range.contains(op.key()), "{shard}: stale epoch error has no route");
+            invariant!(
+                !routes.is_empty() || !descriptor.range.contains(op.key()),
+                "{shard}: stale epoch error has no route"
+            );
             self.trace_stale(shard, StaleMessage::OutdatedRoute);
             return Err(RefusalCause::StaleEpoch(routes).into());
         }
@@ -116,9 +120,12 @@ impl Store {
         planted!(ReadAfterRemoval, let is_removed = false);
         if is_removed {
             let (_, term) = group.leadership_for_routes();
-            return Err(
-                RefusalCause::NotLeader(Box::new(ShardRoute { shard: descriptor.clone(), leader: None, term })).into()
-            );
+            return Err(RefusalCause::NotLeader(Box::new(ShardRoute {
+                shard: descriptor.clone(),
+                leader: None,
+                term,
+            }))
+            .into());
         }
         let is_merging = self.is_merging(shard);
         planted!(FrozenReads if op.is_read(), let is_merging = false);
@@ -355,9 +362,9 @@ impl Store {
             Outcome::Applied(Reply::SplitPrepared | Reply::Expired(_)) => {
                 DataReply::Unknown("the write's log position was taken by another command".into())
             }
-            Outcome::Applied(Reply::EntryBudgetExceeded) => {
-                DataReply::Refused(Refusal::overloaded("other transactions in the same log entry copy too many large values".into()))
-            }
+            Outcome::Applied(Reply::EntryBudgetExceeded) => DataReply::Refused(Refusal::overloaded(
+                "other transactions in the same log entry copy too many large values".into(),
+            )),
             Outcome::Applied(Reply::KeyIsBusy(busy)) => {
                 DataReply::Refused(Refusal::new(RefusalCause::KeyIsBusy(Some(busy)), busy.to_string()))
             }

@@ -7,7 +7,10 @@ use super::read::{SCAN_BYTES_MAX, read_export_page};
 use crate::{
     engine::{EngineError, View},
     shard::{GuardedRow, NotOwned, PinnedValue, ShardView},
-    store::{Ticket, panic_guard::{ReplicaFault, catch_panic}},
+    store::{
+        Ticket,
+        panic_guard::{ReplicaFault, catch_panic},
+    },
     threshold::{Threshold, threshold},
     types::{Order, ShardId},
     wire::{

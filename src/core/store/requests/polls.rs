@@ -263,7 +263,11 @@ impl<'a> PollSources<'a> {
             let mut changes = Vec::<ChangeEvent>::new();
             let mut revision = part.checked_revision;
             if let Some((machine, history)) = self.source_of(&part, allows_followers) {
-                invariant!(machine.shard().range.covers(&part.range), "{} served a poll for keys outside its range", part.shard);
+                invariant!(
+                    machine.shard().range.covers(&part.range),
+                    "{} served a poll for keys outside its range",
+                    part.shard
+                );
                 revision = revision.max(machine.revision());
                 for change in history.changes_after(&part.range, part.checked_revision) {
                     if bytes > bytes_max && changes.last().is_none_or(|last| last.revision < change.revision) {

@@ -121,7 +121,13 @@ impl Store {
             self.replicas.machine_if_leader(*shard).is_some_and(KvMachine::has_deleted_ranges)
                 && !sweeping.contains(shard)
         };
-        let due = self.jobs.shards_with_range_work.iter().copied().filter(is_due).take(CONCURRENT_SWEEPS_MAX.get() - sweeping.len());
+        let due = self
+            .jobs
+            .shards_with_range_work
+            .iter()
+            .copied()
+            .filter(is_due)
+            .take(CONCURRENT_SWEEPS_MAX.get() - sweeping.len());
         for shard in due.collect::<Vec<_>>() {
             self.propose(shard, &Command::SweepTombstones, Proposer::Sweep);
         }

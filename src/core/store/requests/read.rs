@@ -5,12 +5,15 @@ use bytes::Bytes;
 use crate::{
     engine::EngineError,
     planted,
-    shard::{self, BlockingLock, CurrentValue, NotOwned, Page, ReadBlocker, LinearizableReadBounds, ShardView, VersionedValue},
+    shard::{
+        self, BlockingLock, CurrentValue, LinearizableReadBounds, NotOwned, Page, ReadBlocker, ShardView,
+        VersionedValue,
+    },
     store::lifecycle::replica::Replica,
     threshold::{Threshold, threshold},
     wire::{
-        DataReply, Exported, Found, PinnedViewId, ObservedKey, Op, OpResult, RangeOp, RangeReply, Read, ReadDetail, Span,
-        TxnId, TxnOp, TxnReply,
+        DataReply, Exported, Found, ObservedKey, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read, ReadDetail,
+        Span, TxnId, TxnOp, TxnReply,
     },
 };
 
@@ -75,7 +78,8 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
                 return Ok(Err(ReadBlocker::NotOwned));
             };
             let time = times.now.unwrap_or(0).max(shard.time()?);
-            let has_ttl = |observed: &ObservedKey| observed.found.as_ref().is_some_and(|found| found.millis_left.is_some());
+            let has_ttl =
+                |observed: &ObservedKey| observed.found.as_ref().is_some_and(|found| found.millis_left.is_some());
             match shard::read_for_txn(shard, keys, newest, (time, times.expiry_cutoff))? {
                 Ok(observed) if times.now.is_none() && observed.iter().any(has_ttl) => Err(ReadBlocker::NoLeaderTime),
                 observed => observed.map(|observed| TxnReply::Observed(observed).into()),
@@ -86,7 +90,9 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             checked.map(|is_unchanged| RangeReply::Checked { is_unchanged }.into())
         }
         Op::Range(op) => {
-            let RangeOp::List { range, rows_max, bytes_max } = &**op else { unreachable!("range operation is not a read") };
+            let RangeOp::List { range, rows_max, bytes_max } = &**op else {
+                unreachable!("range operation is not a read")
+            };
             let limits = page_limits(*rows_max, *bytes_max);
             shard::list_for_watch(shard, range, limits, since, times.now.unwrap_or(0).max(shard.time()?))?
                 .map(Into::into)

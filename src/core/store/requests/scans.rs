@@ -41,7 +41,8 @@ impl DetachedScan {
         let rows = ShardView::new(&self.view, self.request.shard);
         let since = LinearizableReadBounds { expiry_cutoff: self.expiry_cutoff, waited_for: None };
         match catch_panic(|| {
-            blocking_mode.run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time), *is_verifiable))
+            blocking_mode
+                .run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time), *is_verifiable))
         }) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
             Ok(Err(EngineError::NotCached(_))) => ScanResult::Cold,
@@ -94,8 +95,7 @@ impl Store {
             self.cx.out.trace_events.push(TraceEvent::ReadServed { shard, replica, token, applied });
         }
         probe!(Reads, "a scan is read beside the turns of its store");
-        let PendingDataRequest { ticket, op, deadline, .. } =
-            self.cx.waiting.remove(token).expect("scan is pending");
+        let PendingDataRequest { ticket, op, deadline, .. } = self.cx.waiting.remove(token).expect("scan is pending");
         let request = DataRequest::new(shard, epoch, deadline.since(self.cx.now), op);
         let scan = DetachedScan {
             ticket,

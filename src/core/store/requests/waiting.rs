@@ -101,12 +101,21 @@ impl PendingDataRequests {
 
     /// Asserts that the counters match the tracked requests, and the `parked` requests, which wait outside raft.
     pub fn check(&self, parked: Vec<&PendingDataRequest>) {
-        invariant!(parked.len() == self.parked, "{} requests are parked, but the counter says {}", parked.len(), self.parked);
+        invariant!(
+            parked.len() == self.parked,
+            "{} requests are parked, but the counter says {}",
+            parked.len(),
+            self.parked
+        );
         let bytes: usize = self.in_raft_groups().chain(parked).map(|request| write_bytes(&request.op)).sum();
         invariant!(bytes == self.bytes, "{bytes} bytes of writes are pending, but the counter says {}", self.bytes);
         let mut by_shard = BTreeMap::new();
         self.in_raft_groups().for_each(|request| *by_shard.entry(request.shard).or_default() += 1);
-        invariant!(by_shard == self.by_shard, "{by_shard:?} requests are pending, but the counters say {:?}", self.by_shard);
+        invariant!(
+            by_shard == self.by_shard,
+            "{by_shard:?} requests are pending, but the counters say {:?}",
+            self.by_shard
+        );
         invariant!(
             self.leader_times.keys().chain(self.prefetch_counts.keys()).all(|token| self.by_token.contains_key(token)),
             "leader time or prefetch count outlived its read"

@@ -71,7 +71,10 @@ impl Installing {
         for (staged, value) in rows {
             let key = staged[first.len()..].to_vec();
             if !range.contains(&key) {
-                return Err(EngineError::CorruptRow(format!("{}: snapshot contains a key outside its range", self.header.shard)));
+                return Err(EngineError::CorruptRow(format!(
+                    "{}: snapshot contains a key outside its range",
+                    self.header.shard
+                )));
             }
             batch.put(Table::Data, key, value);
             batch.delete(Table::Stage, staged);

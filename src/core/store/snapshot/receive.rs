@@ -144,8 +144,8 @@ impl IncomingSnapshots {
         {
             let (key, _) = row?;
             let number = key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-            snapshots.last_stage_id =
-                number.ok_or_else(|| EngineError::CorruptRow(format!("invalid key {key:?} in the snapshot staging table")))?;
+            snapshots.last_stage_id = number
+                .ok_or_else(|| EngineError::CorruptRow(format!("invalid key {key:?} in the snapshot staging table")))?;
             if !installing.contains(&snapshots.last_stage_id) {
                 probe!(Snapshots, "a start finds rows of a snapshot that was arriving");
                 snapshots.discard(snapshots.last_stage_id);
@@ -226,7 +226,10 @@ impl IncomingSnapshots {
             idle_ticks: 0,
             largest_chunk_bytes: 0,
         };
-        assert!(!self.stale_stages.contains_key(&incoming.stage_id), "{shard}: new staging id is scheduled for deletion");
+        assert!(
+            !self.stale_stages.contains_key(&incoming.stage_id),
+            "{shard}: new staging id is scheduled for deletion"
+        );
         self.by_shard.insert(shard, incoming);
         Ok(())
     }
@@ -259,8 +262,8 @@ impl IncomingSnapshots {
         let mut silent = Vec::new();
         for (shard, incoming) in &mut self.by_shard {
             incoming.idle_ticks += 1;
-            let transfer_ticks =
-                config.group.election_ticks as u64 * (incoming.largest_chunk_bytes / super::send::SLOWEST_LINK_BYTES_PER_TIMEOUT);
+            let transfer_ticks = config.group.election_ticks as u64
+                * (incoming.largest_chunk_bytes / super::send::SLOWEST_LINK_BYTES_PER_TIMEOUT);
             if incoming.idle_ticks > timeout + transfer_ticks {
                 silent.push(*shard);
             }

@@ -119,10 +119,14 @@ impl Store {
     fn remove_expired_of(&mut self, shard: ShardId) {
         let may_propose =
             !self.has_no_space_for_entries() && !self.jobs.consistent_snapshots.is_paused() && !self.is_merging(shard);
-        let Some(is_leader_with_valid_clock) = self.replicas.get(shard).map(Replica::is_leader_with_valid_clock) else { return };
+        let Some(is_leader_with_valid_clock) = self.replicas.get(shard).map(Replica::is_leader_with_valid_clock) else {
+            return;
+        };
         let group = self.replicas.group_mut(shard).filter(|_| is_leader_with_valid_clock && may_propose);
         let has_new_follower = group.map(Group::take_has_new_follower);
-        let Some(plan) = self.jobs.ttls.plan_removal(&mut self.replicas[shard], has_new_follower, &self.cx) else { return };
+        let Some(plan) = self.jobs.ttls.plan_removal(&mut self.replicas[shard], has_new_follower, &self.cx) else {
+            return;
+        };
         if let Some(keys) = plan.removal {
             self.propose_removal(shard, keys);
         }

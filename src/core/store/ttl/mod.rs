@@ -231,7 +231,12 @@ impl Ttls {
 
     /// Decides which keys `replica` removes next, and dequeues them. `has_new_follower` says whether a follower has
     /// joined or returned, and is `None` while the shard may not propose.
-    fn plan_removal(&mut self, replica: &mut Replica, has_new_follower: Option<bool>, cx: &Context) -> Option<RemovalPlan> {
+    fn plan_removal(
+        &mut self,
+        replica: &mut Replica,
+        has_new_follower: Option<bool>,
+        cx: &Context,
+    ) -> Option<RemovalPlan> {
         let shard = replica.shard;
         let is_scanning = self.scans.contains_key(&shard);
         let entry_bytes = entry_bytes(&cx.config);
@@ -288,7 +293,11 @@ impl Ttls {
             expiries.queue.check();
             led_shards.insert(*shard);
         }
-        invariant!(led_shards == self.led_shards, "{led_shards:?} have expiry state, but {:?} are indexed", self.led_shards);
+        invariant!(
+            led_shards == self.led_shards,
+            "{led_shards:?} have expiry state, but {:?} are indexed",
+            self.led_shards
+        );
     }
 }
 

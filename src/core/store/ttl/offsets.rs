@@ -61,8 +61,8 @@ impl Ttls {
         let (expiries, machine) = self.expiries(replica, cx)?;
         let time = expiries.time;
         let ends_outage = expiries.has_had_outage;
-        let is_logged =
-            wall.is_none_or(|wall| machine.wall_clock_offsets_match(time, wall)) || expiries.pending_clock_proposals > 0;
+        let is_logged = wall.is_none_or(|wall| machine.wall_clock_offsets_match(time, wall))
+            || expiries.pending_clock_proposals > 0;
         (ends_outage && precedes_timestamp || !is_logged).then_some(Command::SetClock { time, ends_outage, wall })
     }
 

@@ -64,7 +64,8 @@ impl Authorities {
         let (first, intermediates) = chain.split_first().ok_or_else(|| TlsError::new("there is no certificate"))?;
         let now = UnixTime::now();
         verifier.verify_client_cert(first, intermediates, now).map_err(describe)?;
-        self.path_expiry(first, intermediates, now).map_err(|error| TlsError(format!("the certificate is not valid: {error}")))
+        self.path_expiry(first, intermediates, now)
+            .map_err(|error| TlsError(format!("the certificate is not valid: {error}")))
     }
 
     /// Returns the earliest expiry on the verified path from `first` to a trusted CA. Other certificates are ignored,

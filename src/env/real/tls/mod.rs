@@ -284,7 +284,11 @@ impl Tls {
 
     /// Starts the server handshake on `tcp`. If the port accepts any client certificate, also returns the verifier,
     /// which can later tell whether the certificate was valid.
-    pub(super) fn accept(&self, callers: CallerKind, tcp: TcpStream) -> (Accept<TcpStream>, Option<Arc<OptionalCertVerifier>>) {
+    pub(super) fn accept(
+        &self,
+        callers: CallerKind,
+        tcp: TcpStream,
+    ) -> (Accept<TcpStream>, Option<Arc<OptionalCertVerifier>>) {
         let current = self.state();
         let serve = current.server_configs.as_ref().expect("a TLS listener has a certificate");
         let config = match callers {
@@ -382,8 +386,9 @@ impl TlsState {
             }
             other => with_path(key_path, other),
         };
-        let client_config =
-            without_resumption(dial.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(describe_pair_error)?);
+        let client_config = without_resumption(
+            dial.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(describe_pair_error)?,
+        );
         let own = CertifiedKey::from_der(chain, key, &authorities.provider).map_err(describe_pair_error)?;
         let own = Arc::new(SingleCertAndKey::from(own));
         let serve =

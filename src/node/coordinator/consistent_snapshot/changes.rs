@@ -34,7 +34,8 @@ impl ConsistentSnapshotCoordinator {
             .await;
         let have_all_responded =
             replies.iter().all(|reply| !matches!(reply, None | Some(ConsistentSnapshotReply::RetryLater(_))));
-        let mut revisions = ConsistentSnapshotRevisions { stores: Vec::new(), shard_views: Vec::new(), times: Vec::new() };
+        let mut revisions =
+            ConsistentSnapshotRevisions { stores: Vec::new(), shard_views: Vec::new(), times: Vec::new() };
         for reply in replies {
             let (store, incarnation, shard_views, times) = match reply {
                 Some(ConsistentSnapshotReply::Revisions(store, incarnation, shard_views)) => {
@@ -56,7 +57,8 @@ impl ConsistentSnapshotCoordinator {
             .subtract(revisions.shard_views.iter().map(|shard_view| shard_view.range.clone()).collect())
             .is_empty()
         {
-            let unavailable = Error::new(Cause::Unavailable, "a store that holds part of the snapshot does not respond");
+            let unavailable =
+                Error::new(Cause::Unavailable, "a store that holds part of the snapshot does not respond");
             return Err(if have_all_responded { expired_error() } else { unavailable });
         }
         for shard_view in &mut revisions.shard_views {

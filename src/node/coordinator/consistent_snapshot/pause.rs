@@ -85,7 +85,8 @@ impl ConsistentSnapshotCoordinator {
     /// the longer they refuse the next one.
     pub(super) fn stores_to_pause_and_skip(&self) -> (Vec<String>, Vec<String>) {
         let unresponsive = lock(&self.pause_history).unresponsive_stores.clone();
-        let is_responsive = |address: &String| !(unresponsive.contains(address) && self.router.is_unresponsive_at(address));
+        let is_responsive =
+            |address: &String| !(unresponsive.contains(address) && self.router.is_unresponsive_at(address));
         self.router.store_addresses().into_iter().partition(is_responsive)
     }
 

@@ -30,7 +30,10 @@ impl ShardViewLocations {
                 shard_views.0.extend(ranges.into_iter().map(|range| (range.start.clone(), (range, address.clone()))));
             }
         }
-        invariant!(shard_views.0.values().is_sorted_by(|(a, _), (b, _)| !a.overlaps(b)), "shards of a consistent snapshot overlap");
+        invariant!(
+            shard_views.0.values().is_sorted_by(|(a, _), (b, _)| !a.overlaps(b)),
+            "shards of a consistent snapshot overlap"
+        );
         shard_views
     }
 

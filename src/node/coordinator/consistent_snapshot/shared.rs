@@ -142,7 +142,9 @@ impl ConsistentSnapshotCoordinator {
         let timeout = self.router.deadline() + self.longest_cooldown() + STEP_TIMEOUT;
         match self.router.call_while_responsive(address, Request::AcquireSharedSnapshot(needed), timeout).await {
             Ok(Response::SharedSnapshot(shared)) => shared.map_err(unavailable),
-            _ => Err(unavailable(format!("the node at {address}, which takes the snapshots for scans, does not answer"))),
+            _ => {
+                Err(unavailable(format!("the node at {address}, which takes the snapshots for scans, does not answer")))
+            }
         }
     }
 

@@ -102,7 +102,10 @@ impl ClusterInventory {
         let store_by_name_and_address: BTreeMap<_, _> =
             responding.map(|store| ((store.name.clone(), store.client_address.clone()), store.id)).collect();
         for store in self.knowledge.stores.iter_mut().filter(|store| !store.state.is_gone()) {
-            if store_by_name_and_address.get(&(store.name.clone(), store.client_address.clone())).is_some_and(|new| *new > store.id) {
+            if store_by_name_and_address
+                .get(&(store.name.clone(), store.client_address.clone()))
+                .is_some_and(|new| *new > store.id)
+            {
                 store.state = StoreState::Lost;
             }
         }

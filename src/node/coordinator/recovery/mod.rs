@@ -119,10 +119,12 @@ impl RecoveryCoordinator {
     async fn ensure_members_are_down(&self, lost: &[String]) -> Result<(), Error> {
         let mut lost_members = self.router.address_book().members.clone();
         lost_members.retain(|member| lost.contains(&member.name));
-        let responses = join_all(lost_members.iter().map(|member| self.call_member(member, ProphetRequest::LogEnd))).await;
+        let responses =
+            join_all(lost_members.iter().map(|member| self.call_member(member, ProphetRequest::LogEnd))).await;
         // A node that lost its data directory also responds, but with another reply, because it is no longer a member.
         // It still counts as lost.
-        let is_running = |(_, response): &(_, _)| matches!(response, Ok(ProphetReply::LogEnd(_) | ProphetReply::RetryLater(_)));
+        let is_running =
+            |(_, response): &(_, _)| matches!(response, Ok(ProphetReply::LogEnd(_) | ProphetReply::RetryLater(_)));
         match lost_members.iter().zip(responses).find(is_running) {
             Some((member, _)) => Err(Error::invalid(format!("{} answers, so it is not lost", member.name))),
             None => Ok(()),

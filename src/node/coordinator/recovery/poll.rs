@@ -111,9 +111,11 @@ async fn find_quarantined_stores(router: &Router, inventory: &ClusterInventory) 
 /// Polls `stores` and `members`, and merges their responses into `inventory`. Returns whether any store returned its
 /// inventory.
 async fn poll_nodes(router: &Router, stores: &[String], members: &[String], inventory: &mut ClusterInventory) -> bool {
-    let store_calls = stores.iter().map(|address| router.rpc().call(Channel::Client, address, Request::Inventory, POLL_TIMEOUT));
+    let store_calls =
+        stores.iter().map(|address| router.rpc().call(Channel::Client, address, Request::Inventory, POLL_TIMEOUT));
     let request = || Request::Prophet(ProphetRequest::Knowledge);
-    let member_calls = members.iter().map(|address| router.rpc().call(Channel::Prophet, address, request(), POLL_TIMEOUT));
+    let member_calls =
+        members.iter().map(|address| router.rpc().call(Channel::Prophet, address, request(), POLL_TIMEOUT));
     let (store_calls, member_calls) = join(join_all(store_calls), join_all(member_calls)).await;
     let has_response = store_calls.iter().any(|response| matches!(response, Ok(Response::Inventory(_))));
     for response in store_calls.into_iter().chain(member_calls).flatten() {

@@ -141,8 +141,11 @@ impl SurvivingReplicas<'_> {
     /// shard has no leader, at least half of its voters have no data, and its left neighbor is lost. The neighbor may
     /// then have absorbed the shard in a merge that no survivor knows of.
     fn find_force_recovered(&self, shards: &[Shard], by_quorum: &[RangePrediction]) -> BTreeSet<ShardId> {
-        let kept: BTreeSet<_> =
-            by_quorum.iter().filter(|prediction| prediction.fate == Fate::Kept).filter_map(|prediction| prediction.id).collect();
+        let kept: BTreeSet<_> = by_quorum
+            .iter()
+            .filter(|prediction| prediction.fate == Fate::Kept)
+            .filter_map(|prediction| prediction.id)
+            .collect();
         let mut forced = BTreeSet::new();
         let mut is_left_lost = false;
         for shard in shards {

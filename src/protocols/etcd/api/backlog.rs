@@ -93,7 +93,11 @@ impl Backlog {
             let shortages = shared.memory_shortages();
             shared.host.sleep(CHECK_INTERVAL).await;
             let timeout = if shared.memory_shortages() == shortages { UNREAD_TIMEOUT } else { SHORTAGE_UNREAD_TIMEOUT };
-            if self.lock().first_key_value().is_some_and(|(_, created_at)| shared.host.now().since(*created_at) >= timeout) {
+            if self
+                .lock()
+                .first_key_value()
+                .is_some_and(|(_, created_at)| shared.host.now().since(*created_at) >= timeout)
+            {
                 return;
             }
         }

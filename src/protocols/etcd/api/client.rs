@@ -94,7 +94,8 @@ impl Connection {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let requests = Requests(sender);
         requests.send(first);
-        let frames = stream::poll_fn(move |context| receiver.poll_recv(context).map(|frame| frame.map(Frame::data).map(Ok)));
+        let frames =
+            stream::poll_fn(move |context| receiver.poll_recv(context).map(|frame| frame.map(Frame::data).map(Ok)));
         Ok((requests, self.send(method, StreamBody::new(frames).boxed_unsync()).await?))
     }
 

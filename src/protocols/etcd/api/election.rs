@@ -173,7 +173,8 @@ impl Session {
                 if method == Method::Proclaim {
                     self.proclaim(&leader_key, value).await?
                 } else {
-                    self.run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev)], delete(&leader_key.key))).await?
+                    self.run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev)], delete(&leader_key.key)))
+                        .await?
                 }
             }
         };
@@ -205,7 +206,9 @@ impl Session {
 
     async fn proclaim(&self, leader_key: &LeaderKey, value: Bytes) -> Result<TxnResponse, Status> {
         // Compare with revision 1 at least, because a create revision of zero would match a missing key.
-        let response = self.run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev.max(1))], put(leader_key, value))).await?;
+        let response = self
+            .run(only_if(vec![is_created_at(&leader_key.key, leader_key.rev.max(1))], put(leader_key, value)))
+            .await?;
         if response.succeeded { Ok(response) } else { Err(Status::NOT_ELECTED) }
     }
 
@@ -238,7 +241,10 @@ impl Session {
         let listener = self.cache().subscriptions().listen();
         let own_subscription = listener.subscribe(KeyRange::of_key(&leader_key.key), 0);
         let mut predecessor_subscription = None::<Subscription>;
-        let mut query = only_if(vec![is_created_at(&leader_key.key, leader_key.rev)], read_candidate(&leader_key.name, SORT_DESCEND, leader_key.rev - 1));
+        let mut query = only_if(
+            vec![is_created_at(&leader_key.key, leader_key.rev)],
+            read_candidate(&leader_key.name, SORT_DESCEND, leader_key.rev - 1),
+        );
         query.success.push(get(&leader_key.key));
         loop {
             let subscriptions = Vec::from_iter(predecessor_subscription.iter().chain([&own_subscription]));
@@ -297,8 +303,11 @@ impl Session {
             // The lock's current holder may have repeated its call, and giving up that second call must not release the
             // lock. So delete the key only if an older candidate exists.
             let KeyRange { start, end } = candidates_range(&leader_key.name);
-            let is_oldest =
-                Compare { result: COMPARE_GREATER, range_end: end.into(), ..is_created_at(&start.into(), leader_key.rev - 1) };
+            let is_oldest = Compare {
+                result: COMPARE_GREATER,
+                range_end: end.into(),
+                ..is_created_at(&start.into(), leader_key.rev - 1)
+            };
             let unless_oldest = TxnRequest { compare: vec![is_oldest], success: Vec::new(), failure: vec![remove] };
             remove = RequestOp { request_txn: Some(unless_oldest), ..RequestOp::default() };
         }

@@ -78,7 +78,11 @@ impl RequestReader {
         };
         let message = message.ok_or_else(|| Status::invalid("the request is missing or incomplete"))?;
         while self.is_buffer_empty() && self.fill().await? {}
-        if self.is_buffer_empty() { Ok(message) } else { Err(Status::invalid("this method accepts only one request message")) }
+        if self.is_buffer_empty() {
+            Ok(message)
+        } else {
+            Err(Status::invalid("this method accepts only one request message"))
+        }
     }
 
     /// Returns the next request of a stream, or `None` after the last one. This method is cancel-safe.

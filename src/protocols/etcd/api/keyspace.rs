@@ -19,7 +19,10 @@ pub(crate) struct Keyspace {
 
 impl Keyspace {
     pub fn new(shared: Arc<SharedResources>, name: &str) -> Keyspace {
-        Keyspace { writer: Arc::new(Writer::new(Arc::new(KeyspaceCache::new(shared, name)))), follower_started: Once::new() }
+        Keyspace {
+            writer: Arc::new(Writer::new(Arc::new(KeyspaceCache::new(shared, name)))),
+            follower_started: Once::new(),
+        }
     }
 
     pub fn cache(&self) -> &KeyspaceCache {

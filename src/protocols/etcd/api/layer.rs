@@ -140,7 +140,10 @@ impl Layer {
         let mut next_scan = host.now();
         loop {
             let version = host.leadership_version();
-            if version != 0 && (version != last_version || host.now() >= next_scan) && self.follow_leases().await.is_ok() {
+            if version != 0
+                && (version != last_version || host.now() >= next_scan)
+                && self.follow_leases().await.is_ok()
+            {
                 last_version = version;
                 next_scan = host.now() + LEASE_SCAN_INTERVAL;
             }
@@ -177,7 +180,9 @@ impl Layer {
                 Ok(if is_unused { self.keyspace("") } else { own })
             }
             Some(_) => Ok(own),
-            None if !own.cache().sync_head().await?.is_unused() || self.keyspace("").cache().sync_head().await?.is_unused() => {
+            None if !own.cache().sync_head().await?.is_unused()
+                || self.keyspace("").cache().sync_head().await?.is_unused() =>
+            {
                 Ok(own)
             }
             None => Err(Status::new(

@@ -71,7 +71,8 @@ pub(crate) async fn handle_cluster_call(
 }
 
 fn alarms(layer: &Layer, AlarmRequest { action, alarm, .. }: AlarmRequest) -> Result<Vec<AlarmMember>, Status> {
-    let full = layer.shared.host.full_nodes().into_iter().map(|member_id| AlarmMember { member_id, alarm: ALARM_NO_SPACE });
+    let full =
+        layer.shared.host.full_nodes().into_iter().map(|member_id| AlarmMember { member_id, alarm: ALARM_NO_SPACE });
     match action {
         // The type `NONE` matches all alarms.
         ALARM_GET => Ok(full.filter(|_| alarm <= ALARM_NO_SPACE).collect()),

@@ -82,7 +82,8 @@ impl SizeMeter {
         // most of its time waiting, so its duration says nothing about its cost.
         let cache_duration = if sizes.is_some() { now.since(began) * CACHE_DURATION_FACTOR } else { WAIT_TIMEOUT };
         let mut state = self.lock();
-        *state = MeterState { last: sizes.or(state.last), next_measurement_at: now + cache_duration, is_running: false };
+        *state =
+            MeterState { last: sizes.or(state.last), next_measurement_at: now + cache_duration, is_running: false };
         self.finished.notify_waiters();
     }
 

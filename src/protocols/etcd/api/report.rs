@@ -60,7 +60,9 @@ impl Layer {
     pub fn local_report(&self) -> Vec<KeyspaceReport> {
         let mut reports = Vec::new();
         for keyspace in self.all_keyspaces() {
-            let Some(head) = keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced()) else { continue };
+            let Some(head) = keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced()) else {
+                continue;
+            };
             let name = keyspace.cache().name.clone();
             let watchers = keyspace.cache().subscriptions().count() as u64;
             let is_here = keyspace.writer().has_sequencer() && head.node == self.shared.host.identity().1;

@@ -85,7 +85,8 @@ impl Connection {
     /// Returns the error response for `status`, as gRPC or as JSON depending on the request's `headers`.
     pub fn error_response(headers: &HeaderMap, status: &Status) -> Response<Body> {
         if !is_grpc(headers) {
-            let code = StatusCode::from_u16(status.code.http_status()).expect("every gRPC code maps to a valid HTTP status");
+            let code =
+                StatusCode::from_u16(status.code.http_status()).expect("every gRPC code maps to a valid HTTP status");
             return with_status(code, json::error_body(status).into());
         }
         let mut response = with_type(grpc::CONTENT_TYPE, Body::empty());
@@ -99,7 +100,10 @@ impl Connection {
         // Reject browser requests. Otherwise any web page could make a visitor's browser write to a node on the
         // visitor's machine.
         if headers.contains_key(header::ORIGIN) {
-            return Err(Status::new(Code::PERMISSION_DENIED, "matrixkv: this port does not accept requests from web pages"));
+            return Err(Status::new(
+                Code::PERMISSION_DENIED,
+                "matrixkv: this port does not accept requests from web pages",
+            ));
         }
         let is_grpc = is_grpc(headers);
         let route = Route::find(parts.uri.path(), is_grpc)?;
@@ -263,14 +267,16 @@ impl Connection {
             // If there is no memory, drop the response and repeat the read later. Holding it while waiting would use
             // unaccounted memory.
             match share_permit.take().or_else(|| self.backlog.try_reserve(bytes)) {
-                Some(share_permit) => match self.charge_response(attach_permit(response, Box::new(share_permit)), pool) {
+                Some(share_permit) => match self.charge_response(attach_permit(response, Box::new(share_permit)), pool)
+                {
                     Some(response) => return Ok(UnaryResponse::Ready(response)),
                     None => host.sleep(MEMORY_RETRY_DELAY).await,
                 },
                 None => drop(response),
             }
             let remaining = deadline.get_or_insert(host.now() + session.memory_timeout).since(host.now());
-            share_permit = host.with_timeout(remaining, self.backlog.reserve(bytes)).await.filter(|_| !remaining.is_zero());
+            share_permit =
+                host.with_timeout(remaining, self.backlog.reserve(bytes)).await.filter(|_| !remaining.is_zero());
             if share_permit.is_none() {
                 return Err(Status::TOO_MANY_REQUESTS);
             }

@@ -54,7 +54,9 @@ pub(crate) fn spawn_stream(
     let out = ResponseSender { sender, session: session.clone(), backlog };
     let is_one_document = options.json_fields.is_some() && matches!(work, StreamKind::List(..));
     let mut padder = match &work {
-        StreamKind::List(response_prefix, list) if !is_one_document => Some(MessagePadder::new(response_prefix.len() + list.bytes())),
+        StreamKind::List(response_prefix, list) if !is_one_document => {
+            Some(MessagePadder::new(response_prefix.len() + list.bytes()))
+        }
         _ => None,
     };
     let run = async move {

@@ -65,9 +65,9 @@ fn check_items(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<()
     // last key with a zero byte appended.
     let check_key = |key: &[u8], range_end: &[u8]| match key.len().max(range_end.len()) {
         _ if key.is_empty() => Err(Status::EMPTY_KEY),
-        bytes if bytes > key_bytes + usize::from(!range_end.is_empty()) => {
-            Err(Status::invalid(format_args!("a key of {bytes} bytes exceeds the limit of {key_bytes} (limits.key-bytes-max)")))
-        }
+        bytes if bytes > key_bytes + usize::from(!range_end.is_empty()) => Err(Status::invalid(format_args!(
+            "a key of {bytes} bytes exceeds the limit of {key_bytes} (limits.key-bytes-max)"
+        ))),
         _ => Ok(()),
     };
     for compare in &txn.compare {

@@ -80,7 +80,11 @@ async fn handle_requests(
                     session.sync_head_with_metrics("etcd_watch", &create.key).await?;
                     is_synced = true;
                 }
-                let head = session.cache().cached_head().expect("the keyspace's head was read when the stream opened").ensure_open()?;
+                let head = session
+                    .cache()
+                    .cached_head()
+                    .expect("the keyspace's head was read when the stream opened")
+                    .ensure_open()?;
                 match session.require_watchable(&create) {
                     Ok(()) => stream.create(create, &head),
                     Err(_) => stream.refuse(PERMISSION_DENIED_REASON.into(), &head),

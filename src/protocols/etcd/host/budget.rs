@@ -52,7 +52,10 @@ impl<'a> Budget<'a> {
 
 /// Attaches `permit` to `bytes`, so that the permit is held until the bytes have been sent and dropped.
 pub(crate) fn attach_permit(bytes: Bytes, permit: Permit<'static>) -> Bytes {
-    struct BytesWithPermit(Bytes, #[expect(dead_code, reason = "the permit is held only to be released on drop")] Permit<'static>);
+    struct BytesWithPermit(
+        Bytes,
+        #[expect(dead_code, reason = "the permit is held only to be released on drop")] Permit<'static>,
+    );
     impl AsRef<[u8]> for BytesWithPermit {
         fn as_ref(&self) -> &[u8] {
             &self.0

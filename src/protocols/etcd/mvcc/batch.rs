@@ -86,7 +86,9 @@ impl PartBounds {
     /// Returns the bounds of a part with the given events, which must not be empty.
     pub(crate) fn from_events(events: &[Event]) -> PartBounds {
         let keys = || events.iter().map(|event| &event.key_value().key[..]);
-        let short = |key: Option<&[u8]>| key.expect("a part has at least one event").iter().take(BOUND_BYTES).copied().collect();
+        let short = |key: Option<&[u8]>| {
+            key.expect("a part has at least one event").iter().take(BOUND_BYTES).copied().collect()
+        };
         let (start, last): (Vec<u8>, Vec<u8>) = (short(keys().min()), short(keys().max()));
         PartBounds { start, end: KeyRange::of_prefix(&last).end }
     }

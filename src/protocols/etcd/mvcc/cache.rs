@@ -64,7 +64,8 @@ impl KeyCache {
         while self.bytes > bytes_max {
             probe!(Etcd, "a key of an etcd keyspace is evicted from its node's cache");
             let next = self.keys.range::<[u8], _>((Bound::Excluded(&self.eviction_cursor[..]), Bound::Unbounded));
-            self.eviction_cursor = next.chain(&self.keys).next().expect("a cache with a non-zero size has entries").0.clone();
+            self.eviction_cursor =
+                next.chain(&self.keys).next().expect("a cache with a non-zero size has entries").0.clone();
             self.remove(&self.eviction_cursor.clone());
         }
     }

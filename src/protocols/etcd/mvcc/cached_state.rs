@@ -95,7 +95,11 @@ impl CachedState {
         // loss can lose commits, and new commits may have restored the count before an idle node looks again. Without
         // this check, the node's watch subscriptions would stay at a revision beyond the keyspace's, and its watch
         // streams would spin instead of sleeping.
-        if follows && !self.head().is_some_and(|cached| cached.contradicts(head)) { Lineage::Same } else { Lineage::New }
+        if follows && !self.head().is_some_and(|cached| cached.contradicts(head)) {
+            Lineage::Same
+        } else {
+            Lineage::New
+        }
     }
 
     /// Discards all cached state and starts over at `head`, which begins a new commit history.

@@ -26,8 +26,8 @@ mod view;
 pub(crate) use self::{
     batch::LogBatch,
     draft::Draft,
-    leased::LeasedKeys,
     keyspace_cache::KeyspaceCache,
+    leased::LeasedKeys,
     prefetch::prefetch,
     shared::SharedResources,
     subscriptions::{Listener, Subscription},

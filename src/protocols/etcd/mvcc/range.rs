@@ -200,12 +200,7 @@ pub(crate) async fn read(
     if request.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
     }
-    Ok(RangeResponse {
-        header: ResponseHeader::with_revision(draft.revision().await?),
-        kvs,
-        more,
-        count: cursor.count,
-    })
+    Ok(RangeResponse { header: ResponseHeader::with_revision(draft.revision().await?), kvs, more, count: cursor.count })
 }
 
 /// Sorts `kvs` in the request's order and keeps the first `count`. Ties stay in key order.

@@ -42,7 +42,9 @@ impl StoredPage {
         if spec == PageSpec::Key && cache.has_recent_event(range, before) {
             return Ok(StoredPage { page: Page::default(), generation, applied: before.applied });
         }
-        let span = cache.with_applied_history(AppliedHistory::span).expect("an applied revision is recorded with the first head");
+        let span = cache
+            .with_applied_history(AppliedHistory::span)
+            .expect("an applied revision is recorded with the first head");
         let bytes_max = cache.limits().part_bytes;
         let rows = || cache.rows.current_range(range);
         let StaleRead { rows: page, as_of } = match spec {
@@ -55,9 +57,14 @@ impl StoredPage {
             }
         };
         let Some(as_of) = as_of else { return Ok(StoredPage { page, generation, applied: before.applied }) };
-        invariant!(as_of > span.freshness.required, "the local replica served rows older than every recorded applied revision");
-        let applied =
-            cache.with_applied_history(|history| history.latest_before(as_of)).unwrap_or(span.oldest).min(before.applied);
+        invariant!(
+            as_of > span.freshness.required,
+            "the local replica served rows older than every recorded applied revision"
+        );
+        let applied = cache
+            .with_applied_history(|history| history.latest_before(as_of))
+            .unwrap_or(span.oldest)
+            .min(before.applied);
         probe!(
             Etcd,
             applied < before.applied,

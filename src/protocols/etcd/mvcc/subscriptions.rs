@@ -99,7 +99,11 @@ impl Subscriptions {
     fn add(&self, range: KeyRange, id: i64, wakeup: &Arc<Wakeup>) -> Subscription {
         let (mut table, is_parked) = (self.lock(), Arc::<AtomicBool>::default());
         let number = table.next_number;
-        table.index.insert(&range, number, SubscriptionEntry { id, wakeup: wakeup.clone(), is_parked: is_parked.clone() });
+        table.index.insert(
+            &range,
+            number,
+            SubscriptionEntry { id, wakeup: wakeup.clone(), is_parked: is_parked.clone() },
+        );
         (table.next_number, table.count) = (number + 1, table.count + 1);
         Subscription { subscriptions: self.clone(), range, number, is_parked }
     }

@@ -212,7 +212,8 @@ impl<'a> View<'a> {
                 planted!(EtcdReadWithoutLog, return Ok(page));
                 let revision = revision.unwrap_or(view_head.revision);
                 match self.correct_from_log(&mut page, range, spec, revision, applied, &after).await {
-                    Err(error) if error.is(Cause::Compacted) && revision >= self.cache.sync_head().await?.compacted => {}
+                    Err(error) if error.is(Cause::Compacted) && revision >= self.cache.sync_head().await?.compacted => {
+                    }
                     result => return result.map(|()| page),
                 }
             }

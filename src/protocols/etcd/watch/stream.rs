@@ -118,7 +118,8 @@ impl<'a> WatchStream<'a> {
 
     /// Queues the responses for the next events that the watchers need, and any progress notifications that are due.
     pub async fn run_round(&mut self) -> Result<NextRound, Error> {
-        let head = self.cache.cached_head().expect("the keyspace's head was read when the stream opened").ensure_open()?;
+        let head =
+            self.cache.cached_head().expect("the keyspace's head was read when the stream opened").ensure_open()?;
         // Collect the woken watchers only after reading the latest revision above, so that they include every watcher
         // with an event up to that revision.
         for (id, next) in self.listener.take_woken() {
@@ -193,8 +194,7 @@ impl<'a> WatchStream<'a> {
         if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
             return Err(CreateError::DuplicateId);
         }
-        let _permit =
-            cache.shared.watcher_permit().ok_or(CreateError::TooManyWatchers)?;
+        let _permit = cache.shared.watcher_permit().ok_or(CreateError::TooManyWatchers)?;
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).expect("an unused watch id exists");

@@ -67,7 +67,8 @@ impl<'a> Committer<'a> {
         let retention = cache.shared.retention();
         let mut committer = Committer { writer, cache, head, head_row, committed_at: host.now(), retention, progress };
         let (lease_clock, lease_time) = lessor::initial_lease_clock(cache, &committer.head);
-        let next = Head { sequencer: sequencer_id, node: host.identity().1, lease_clock, lease_time, ..committer.next_head() };
+        let next =
+            Head { sequencer: sequencer_id, node: host.identity().1, lease_clock, lease_time, ..committer.next_head() };
         let applier = (cache.rows.applier(), Edit::Put(number_value(sequencer_id)));
         committer.commit(next, None, vec![applier], SpacePolicy::Reserve).await?;
         committer.progress.abandon_parts(&committer.head);
@@ -150,7 +151,10 @@ impl<'a> Committer<'a> {
     ) -> Result<(), Error> {
         assert!(next.commits > self.head.commits, "a commit must increase the commit count");
         assert!(next.revision >= self.head.revision, "a commit must not decrease the revision");
-        assert!((self.head.applied..=next.revision).contains(&next.applied), "the applied revision must neither decrease nor exceed the latest revision");
+        assert!(
+            (self.head.applied..=next.revision).contains(&next.applied),
+            "the applied revision must neither decrease nor exceed the latest revision"
+        );
         let rows = &self.cache.rows;
         let next_row = Bytes::from(next.encode_to_vec());
         let began = self.cache.host().now();

@@ -93,8 +93,9 @@ impl<'a> FencedWriter<'a> {
         };
         // Wait for all concurrent transactions even after an error. If any of them has an unknown outcome, the fencing
         // token must be replaced.
-        let failures =
-            Vec::from_iter(join_all(fences.map(run_transactions)).await.into_iter().filter_map(Result::<(), Error>::err));
+        let failures = Vec::from_iter(
+            join_all(fences.map(run_transactions)).await.into_iter().filter_map(Result::<(), Error>::err),
+        );
         if failures.iter().any(|error| error.may_have_happened() || error.is(Cause::Deposed)) {
             self.token = None;
         }
@@ -133,9 +134,7 @@ impl<'a> FencedWriter<'a> {
         let mut all: Vec<Vec<_>> = Vec::new();
         let mut bytes = 0;
         for ((key, edit), old_bytes) in rows {
-            if all
-                .last()
-                .is_none_or(|last| last.len() >= TXN_KEYS_MAX.get() || bytes >= self.cache.limits().part_bytes)
+            if all.last().is_none_or(|last| last.len() >= TXN_KEYS_MAX.get() || bytes >= self.cache.limits().part_bytes)
             {
                 all.push(Vec::new());
                 bytes = 0;

@@ -36,8 +36,11 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
         // Poll faster while the sequencer (the task that orders the keyspace's writes) is moving to another node. If
         // its old node is frozen, pending calls to it are abandoned only once this node learns of the new one.
         let is_moving = before.as_ref().is_some_and(|head| head.node != 0 && Some(head.node) != usual_target);
-        let pause =
-            if is_moving { Some(RETRY_DELAY) } else { (!is_watched && !locator.has_failed()).then_some(FOLLOW_TIMEOUT) };
+        let pause = if is_moving {
+            Some(RETRY_DELAY)
+        } else {
+            (!is_watched && !locator.has_failed()).then_some(FOLLOW_TIMEOUT)
+        };
         let request = async {
             if let Some(pause) = pause {
                 host.sleep(pause).await;

@@ -71,8 +71,7 @@ pub(crate) async fn send(
     let cache = &writer.cache;
     // Send a retry with little time left on its own. A batch uses the shortest timeout of its writes, so the retry
     // would shorten the timeout of all others.
-    let Some(write) = encode_if_batchable(command).filter(|_| timeout > cache.limits().request_timeout * 9 / 10)
-    else {
+    let Some(write) = encode_if_batchable(command).filter(|_| timeout > cache.limits().request_timeout * 9 / 10) else {
         return Box::pin(call(cache, node, command.clone(), timeout)).await;
     };
     let (reply, replied) = oneshot::channel();

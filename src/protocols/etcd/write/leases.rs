@@ -183,7 +183,10 @@ impl Leases {
             CheckpointState::Due(time) => drop(self.by_checkpoint_time.insert((time, id))),
             CheckpointState::Written(_) => self.checkpoints += 1,
         }
-        invariant!(self.by_deadline.len() == self.by_id.len(), "the lease indexes by id and by deadline differ in size");
+        invariant!(
+            self.by_deadline.len() == self.by_id.len(),
+            "the lease indexes by id and by deadline differ in size"
+        );
     }
 
     pub fn remove(&mut self, id: i64) {
@@ -239,7 +242,8 @@ impl Leases {
             lease.deadline = lease.deadline + lost;
             if let Some(remaining_min) = remaining_min {
                 // Cap the remaining time at the TTL, because the lease may have been renewed during the outage.
-                lease.deadline = lease.deadline.clamp(now + remaining_min.min(seconds(lease.ttl)), now + seconds(lease.ttl));
+                lease.deadline =
+                    lease.deadline.clamp(now + remaining_min.min(seconds(lease.ttl)), now + seconds(lease.ttl));
             }
             lease.was_extended = true;
         }

@@ -78,8 +78,8 @@ pub(super) async fn load_leases(
             // Fail if the shard's number of rollbacks is unknown, rather than ignore the checkpoint. A keep-alive would
             // not remove an ignored checkpoint from the lease's row, so after the next failover it could count as valid
             // and expire the lease early.
-            let rollbacks =
-                rollback_count(cache, id).ok_or_else(|| Error::unavailable("the route to a lease's shard is not known yet"))?;
+            let rollbacks = rollback_count(cache, id)
+                .ok_or_else(|| Error::unavailable("the route to a lease's shard is not known yet"))?;
             row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
         }
         let handed_over = remaining.get(&id).copied();

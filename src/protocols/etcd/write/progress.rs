@@ -208,7 +208,10 @@ impl ApplyProgress {
     /// Records that all events up to the revision `applied` have been written to the per-key rows.
     pub fn advance(&self, applied: i64) {
         let mut state = self.lock();
-        assert!((state.applied..=state.head.revision).contains(&applied), "the applied revision must neither decrease nor exceed the latest revision");
+        assert!(
+            (state.applied..=state.head.revision).contains(&applied),
+            "the applied revision must neither decrease nor exceed the latest revision"
+        );
         state.applied = applied;
         while let Some((_, bytes)) = state.unapplied.pop_front_if(|(last, _)| *last <= applied) {
             state.backlog_bytes -= bytes;

@@ -140,11 +140,8 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
     let host = cache.host();
     if let Command::Resign(sequencer_id) = command {
         let is_active = writer.state().is_active(sequencer_id);
-        let reply = if is_active {
-            sequencer::submit_and_wait(writer, command, handover::ROUND_TIMEOUT).await
-        } else {
-            None
-        };
+        let reply =
+            if is_active { sequencer::submit_and_wait(writer, command, handover::ROUND_TIMEOUT).await } else { None };
         // If the sequencer (the task that orders a keyspace's writes) has exited in the meantime, its lease timers are
         // still there to be handed over.
         return reply.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, sequencer_id));

@@ -196,7 +196,8 @@ impl<'a> Sequencer<'a> {
         if draft.is_revision_open() {
             drop(draft);
             self.committer.abandon_draft(has_parts).await?;
-            let (job, failure) = jobs.batch.pop_back().zip(results.pop()).expect("the last evaluated job left the revision open");
+            let (job, failure) =
+                jobs.batch.pop_back().zip(results.pop()).expect("the last evaluated job left the revision open");
             job.respond(failure);
             jobs.requeue_from(0);
             return Ok(());

@@ -3,9 +3,9 @@
 
 use std::{borrow::Cow, time::Duration};
 
-use http::StatusCode;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use http::StatusCode;
 use matrixkv_base::{
     config::Limits,
     wire::{Edit, Op, Read, ReadDetail, Ttl, When, Write, WriteDetail},

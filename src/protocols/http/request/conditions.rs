@@ -134,7 +134,8 @@ impl EtagList {
         }
         let mut versions = BTreeSet::new();
         for line in lines {
-            let reason = || format!("{name}: {line:?} is not an ETag; expected * or quoted ETags, as returned by a read");
+            let reason =
+                || format!("{name}: {line:?} is not an ETag; expected * or quoted ETags, as returned by a read");
             let tags = parse_etags(line.as_bytes()).ok_or_else(|| ApiError::bad_request("", reason()))?;
             let comparable = tags.into_iter().filter(|(is_weak, _)| !is_weak || name == header::IF_NONE_MATCH);
             versions.extend(comparable.filter_map(|(_, tag)| version(tag)));

@@ -67,7 +67,10 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
     }
     // Reject a body: a client might send a range in it, but a consistent snapshot always covers all keys.
     if path == "/cuts" && content_length(headers).is_some_and(|bytes| bytes > "null".len()) {
-        return Err(ApiError::bad_request("", format!("{method} {path} takes no body; a snapshot always covers all keys")));
+        return Err(ApiError::bad_request(
+            "",
+            format!("{method} {path} takes no body; a snapshot always covers all keys"),
+        ));
     }
     let takes_parameters = path == "/export" || method == Method::DELETE && path == "/cuts";
     if !takes_parameters && uri.query().is_some_and(|query| !query.is_empty()) {

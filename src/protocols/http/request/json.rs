@@ -65,7 +65,9 @@ pub fn describe_error(body: &[u8], error: &serde_json::Error) -> String {
         let letter = String::from_utf8_lossy(&after[..after.len().min(4)]).chars().take(1).collect::<String>();
         return lookalike_hint(&letter).map_or(message.clone(), |cause| format!("{message}: {cause}"));
     }
-    let (Some(field), Some(mismatch)) = (last_field(before), TypeMismatch::detect(error, after)) else { return message };
+    let (Some(field), Some(mismatch)) = (last_field(before), TypeMismatch::detect(error, after)) else {
+        return message;
+    };
     let example = match mismatch {
         _ if field == "ttl" => r#"; a TTL has a unit, as in "ttl":"30s""#,
         TypeMismatch::StringExpected => "; write it as a string, in quotes",

@@ -1,7 +1,7 @@
 //! Parses the keys that a request selects: a single key, a prefix or a range, each given as text or base64.
 
-use http::{HeaderMap, Uri};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use http::{HeaderMap, Uri};
 use matrixkv_base::{config::Limits, types::KeyRange};
 use matrixkv_client::api::{
     keys::{Border, DeleteRange},
@@ -69,7 +69,9 @@ pub fn watch_start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result
     };
     let (token, abridged) = AbridgedToken::decode(token).map_err(|error| bad_request(error.to_string()))?;
     if range.is_some_and(|range| range.start != token.start || range.end != token.end) {
-        return Err(bad_request("the token belongs to a watch of other keys; omit key, prefix and range when resuming"));
+        return Err(bad_request(
+            "the token belongs to a watch of other keys; omit key, prefix and range when resuming",
+        ));
     }
     if watch.list.is_some_and(|lists| lists != token.has_initial_list) {
         return Err(bad_request(format!(
@@ -98,7 +100,9 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
 pub fn range_to_delete(request: DeleteRange, limits: &Limits) -> Result<KeyRange, ApiError> {
     // Reject an empty text bound, which may come from an unset variable in a script. To delete without that bound, a
     // client must send an empty base64 field, as the Rust client does.
-    for (name, text, base64) in [("start", &request.start, &request.start_base64), ("end", &request.end, &request.end_base64)] {
+    for (name, text, base64) in
+        [("start", &request.start, &request.start_base64), ("end", &request.end, &request.end_base64)]
+    {
         if text.as_deref() == Some("") && base64.is_none() {
             return Err(bad_request(format!(
                 r#"{name} is empty; to delete without that bound, send "{name}-base64": """#

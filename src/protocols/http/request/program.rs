@@ -42,7 +42,8 @@ fn convert_entries<T, U>(
     entries: Vec<T>,
     read: impl Fn(T) -> Result<U, ApiError>,
 ) -> Result<Vec<U>, ApiError> {
-    let with_position = |index, error: ApiError| ApiError { error: format!("{list}[{index}]: {}", error.error), ..error };
+    let with_position =
+        |index, error: ApiError| ApiError { error: format!("{list}[{index}]: {}", error.error), ..error };
     // Do not use `collect`, which would convert in place and keep the allocation of `entries`. The parsed JSON entries
     // are many times larger than the converted ones.
     let mut all = Vec::with_capacity(entries.len());

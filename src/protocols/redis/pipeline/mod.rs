@@ -76,7 +76,9 @@ impl Pipeline {
             let lacks_memory = outcomes.iter().any(|(_, outcome)| outcome.lacks_memory());
             lanes_max = if lacks_memory { 1 } else { CONCURRENT_LANES_MAX.get().min(2 * lanes_max) };
             let waited = batch.elapsed();
-            batch.pipeline_limits.adapt(outcomes.iter().map(|(_, outcome)| (outcome.group, outcome.results.len())), waited);
+            batch
+                .pipeline_limits
+                .adapt(outcomes.iter().map(|(_, outcome)| (outcome.group, outcome.results.len())), waited);
             for (lane, outcome) in outcomes {
                 let (completed, rest) = lanes[lane].split_at(outcome.results.len());
                 lanes[lane] = rest;

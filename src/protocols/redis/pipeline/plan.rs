@@ -223,7 +223,8 @@ mod tests {
 
     #[test]
     fn only_keys_that_were_read_become_conditions() {
-        let mut plan = plan("INCR a; INCR b; EXISTS b; SET b 1 NX; DEL c; GET d", vec![observed(3, false), observed(4, true)]);
+        let mut plan =
+            plan("INCR a; INCR b; EXISTS b; SET b 1 NX; DEL c; GET d", vec![observed(3, false), observed(4, true)]);
         let program = plan.take_program().unwrap();
         assert_eq!(program.conditions, [("b".into(), Test::When(When::Version(3)))]);
         assert_eq!(program.then[0], Step::Write("a".into(), Edit::Add(1), Ttl::Keep));

@@ -99,7 +99,9 @@ fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) ->
         host.raw_set("command", scope.create_function(command)?)?;
         let runner: Function = lua.load(include_str!("prelude.lua")).set_name("=library").call(&host)?;
         let counted = budget.clone();
-        let count = move |_: &Lua, _: &mlua::debug::Debug| counted.spend(BUDGET_CHECK_INSTRUCTIONS.into()).map(|()| VmState::Continue);
+        let count = move |_: &Lua, _: &mlua::debug::Debug| {
+            counted.spend(BUDGET_CHECK_INSTRUCTIONS.into()).map(|()| VmState::Continue)
+        };
         lua.set_hook(HookTriggers::new().every_nth_instruction(BUDGET_CHECK_INSTRUCTIONS), count)?;
         runner.call(load_function(&lua, &script.source)?)
     })?;
@@ -194,9 +196,7 @@ fn search(
     let from = from.min(text.len());
     let found = match (&mode.as_bytes()[..], &pattern[..]) {
         (b"plain", wanted) => search.find_plain(wanted, from),
-        (b"find", wanted) if !wanted.iter().any(|byte| b"^$*+?.([%-".contains(byte)) => {
-            search.find_plain(wanted, from)
-        }
+        (b"find", wanted) if !wanted.iter().any(|byte| b"^$*+?.([%-".contains(byte)) => search.find_plain(wanted, from),
         (b"find" | b"first", [b'^', pattern @ ..]) => search.find(pattern, from, true),
         (_, pattern) => search.find(pattern, from, false),
     };
@@ -261,7 +261,8 @@ impl CommandRunner<'_> {
                     Some(reply) => Ok(reply),
                     None if must_be_known => {
                         let command = printable_prefix(&request[0], QUOTED_BYTES_MAX);
-                        let reason = unsupported_type_hint(&request[0]).map(|reason| format!(" {reason}")).unwrap_or_default();
+                        let reason =
+                            unsupported_type_hint(&request[0]).map(|reason| format!(" {reason}")).unwrap_or_default();
                         Err(self.budget.abort(format!("scripts have no command '{command}'{reason}")))
                     }
                     None if name == CommandName::Unknown => error("ERR Unknown Redis command called from script"),

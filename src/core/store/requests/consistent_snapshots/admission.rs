@@ -79,7 +79,10 @@ impl ConsistentSnapshots {
         }
         if self.check_view_limit(SnapshotPurpose::Shared, cx).is_some() {
             let is_old = |since| cx.now.since(since) >= SHARED_AGE_MAX;
-            let old = self.pinned.iter().filter(|(_, snapshot)| snapshot.purpose == SnapshotPurpose::Shared && is_old(snapshot.since));
+            let old = self
+                .pinned
+                .iter()
+                .filter(|(_, snapshot)| snapshot.purpose == SnapshotPurpose::Shared && is_old(snapshot.since));
             if let Some((&unused, _)) = old.min_by_key(|(_, snapshot)| snapshot.last_request_at) {
                 probe!(ConsistentSnapshots, "a shared cut gives its slot to the next one");
                 self.release(unused, &mut cx.out);

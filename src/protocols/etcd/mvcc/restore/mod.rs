@@ -94,7 +94,8 @@ fn is_done(row: Option<&Bytes>, restore: u64) -> bool {
 async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restore_number();
-    let mut fence = RepairFence { storage: &*shared.storage, row: shared.storage.get(rows::repair_status_key()).await? };
+    let mut fence =
+        RepairFence { storage: &*shared.storage, row: shared.storage.get(rows::repair_status_key()).await? };
     // Stop if the keyspaces are already repaired for this restore. If the row has a higher restore number, stop too:
     // this node has not learned of the latest restore yet.
     if fence.row.as_ref().is_some_and(|row| *row >= number_value(restore)) {
@@ -104,7 +105,9 @@ async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     for name in shared.keyspace_names().await? {
         match Repair::new(shared, &fence, &name).run(restore).await {
             // Skip a corrupt keyspace. It serves no requests, and must not block the other keyspaces or `ctl restore`.
-            Err(error) if error.is(Cause::Corrupt) => log::error!(keyspace = name, %error, "cannot repair a corrupt etcd keyspace"),
+            Err(error) if error.is(Cause::Corrupt) => {
+                log::error!(keyspace = name, %error, "cannot repair a corrupt etcd keyspace")
+            }
             outcome => outcome?,
         }
     }
@@ -130,7 +133,10 @@ impl RepairFence<'_> {
             return Ok(());
         }
         let program = Program {
-            conditions: vec![(rows::repair_status_key(), self.row.clone().map_or(Test::When(When::Absent), Test::Value))],
+            conditions: vec![(
+                rows::repair_status_key(),
+                self.row.clone().map_or(Test::When(When::Absent), Test::Value),
+            )],
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
             otherwise: Vec::new(),
         };
