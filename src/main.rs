@@ -78,7 +78,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         Some(Command::Config { command: ConfigCommand::Check { file, keys, all } }) => config::check(file, &keys, all),
-        Some(Command::Config { command: ConfigCommand::Default }) => config::default(),
+        Some(Command::Config { command: ConfigCommand::Default }) => config::print_default(),
     };
     log.flush();
     status

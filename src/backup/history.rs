@@ -24,7 +24,7 @@ impl DeadRows {
     pub fn of(rows: &RowKeys, head: &Head) -> DeadRows {
         // A log row has its last revision in its key, and a part has the revision before its log row.
         let log = KeyRange { start: rows.log(0).into(), end: rows.log(head.applied.saturating_add(1)).into() };
-        let parts = KeyRange { start: rows.part(0, 0, 0).into(), end: rows.part(head.applied, 0, 0).into() };
+        let parts = KeyRange { start: rows.staged_part_key(0, 0, 0).into(), end: rows.staged_part_key(head.applied, 0, 0).into() };
         DeadRows { keyspace: rows.all(), ranges: [log, parts, KeyRange::of_prefix(&rows.legacy_fence())] }
     }
 
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(next(&rows.log(3), &rows.log(9)), Some(rows.log(8).into()));
         assert_eq!(next(&rows.log(3), &rows.log(8)), None);
         assert_eq!(next(&rows.log(9), b""), Some(rows.log(9).into()));
-        assert_eq!(next(&rows.part(6, 4, 1), b""), Some(rows.part(7, 0, 0).into()));
+        assert_eq!(next(&rows.staged_part_key(6, 4, 1), b""), Some(rows.staged_part_key(7, 0, 0).into()));
     }
 
     #[test]

@@ -132,14 +132,14 @@ impl<'a> Keyspaces<'a> {
 
     /// The user who has inherited the keyspace of the time without users.
     pub async fn default_owner(&self) -> Result<Option<String>, Failure> {
-        Ok(self.get(&rows::default_owner_key()).await?.map(|name| String::from_utf8_lossy(&name).into_owned()))
+        Ok(self.get(&rows::default_keyspace_owner_key()).await?.map(|name| String::from_utf8_lossy(&name).into_owned()))
     }
 
     /// Lets `user` inherit the keyspace of the time without users. Repeating that changes nothing.
     pub async fn give(&self, user: &str) -> Result<(), Failure> {
         let own = self.read(user).await?;
-        let txn = own.unchanged().when(rows::default_owner_key(), When::Absent);
-        if own.is_unused() && self.commit(&txn.then(Step::set(rows::default_owner_key(), user))).await? {
+        let txn = own.unchanged().when(rows::default_keyspace_owner_key(), When::Absent);
+        if own.is_unused() && self.commit(&txn.then(Step::set(rows::default_keyspace_owner_key(), user))).await? {
             return Ok(());
         }
         match self.default_owner().await? {
@@ -172,7 +172,7 @@ impl<'a> Keyspaces<'a> {
             let mut txn = keyspace.unchanged();
             if keyspace.is_unused() && !name.is_empty() {
                 match self.default_owner().await? {
-                    None => txn = txn.when(rows::default_owner_key(), When::Absent),
+                    None => txn = txn.when(rows::default_keyspace_owner_key(), When::Absent),
                     Some(owner) if owner == name => {
                         let why = format!("{name} has got the keyspace {DEFAULT} for good, and a user has only one");
                         return Err(Failure::Invalid(why));
@@ -279,7 +279,7 @@ impl Closed<'_> {
                 Ok(()) => position = next,
                 Err(Failure::Invalid(_)) if self.batch_bytes > BATCH_BYTES_MIN => self.batch_bytes /= 2,
                 Err(Failure::Invalid(why)) => {
-                    let row = key.strip_prefix(&self.rows.current(&[])[..]).unwrap_or(key);
+                    let row = key.strip_prefix(&self.rows.current_value_key(&[])[..]).unwrap_or(key);
                     let limits = "limits.key-bytes-max, limits.value-bytes-max";
                     return Err(Failure::Invalid(format!(
                         "the row of {} is refused: {why} ({limits})",

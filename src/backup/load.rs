@@ -132,7 +132,7 @@ pub(super) async fn write_pairs(
     let mut sums = std::mem::take(&mut *lock(&progress.sums));
     let retried = tool.take_retry_counts();
     sums.tried_again += retried.after_refusal;
-    sums.repeated += retried.after_unknown;
+    sums.repeated += retried.after_unknown_outcome;
     sums
 }
 

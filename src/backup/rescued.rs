@@ -39,7 +39,7 @@ impl Rescued {
         }
         let (mut rescued, mut by_name) = (Rescued::default(), BTreeMap::<String, Pairs>::new());
         for (key, entry) in pairs.split_off(RESERVED) {
-            if key == rows::default_owner_key() {
+            if key == rows::default_keyspace_owner_key() {
                 rescued.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));
             } else if let Some(name) = RowKeys::keyspace_of(&key) {
                 by_name.entry(name.to_owned()).or_default().insert(key, entry);
@@ -90,7 +90,7 @@ fn fit_head(rows: &RowKeys, pairs: &Pairs) -> Head {
     let within = |range: KeyRange| pairs.range(range.start..range.end).map(|(_, entry)| &entry.value[..]);
     let stored = pairs.get(&rows.head()[..]).and_then(|row| Head::decode_row(Some(&row.value.clone().into())).ok());
     let stored = stored.unwrap_or_else(Head::empty);
-    let current = within(KeyRange::of_prefix(&rows.current(&[]))).filter_map(|row| KeyValue::decode(row).ok());
+    let current = within(KeyRange::of_prefix(&rows.current_value_key(&[]))).filter_map(|row| KeyValue::decode(row).ok());
     let last_row = within(KeyRange { start: rows.log(0).into(), end: rows.head().into() }).next_back();
     let logged = last_row.and_then(|row| LogRow::decode(row).ok()).map(|row| row.last);
     let revision = current.map(|kv| kv.mod_revision).chain(logged).fold(stored.revision, i64::max);
@@ -98,7 +98,7 @@ fn fit_head(rows: &RowKeys, pairs: &Pairs) -> Head {
     while applied > stored.applied
         && let Some(row) = pairs.get(&rows.log(applied)[..]).and_then(|row| LogRow::decode(&row.value[..]).ok())
         && (1..applied).contains(&row.after)
-        && (0..row.parts.len()).all(|number| pairs.contains_key(&rows.part(row.after, row.commits, number)[..]))
+        && (0..row.parts.len()).all(|number| pairs.contains_key(&rows.staged_part_key(row.after, row.commits, number)[..]))
     {
         applied = row.after;
     }
@@ -125,6 +125,6 @@ mod tests {
         assert_eq!(fitted(vec![log(3, 4), log(4, 6), head(4, 3)]), (3, 6));
         assert_eq!(fitted(vec![log(3, 4), log(4, 6)]), (3, 6));
         let kv = KeyValue { create_revision: 9, mod_revision: 9, ..KeyValue::default() };
-        assert_eq!(fitted(vec![row(rows.current(b"k"), kv.encode_to_vec()), log(3, 4)]), (9, 9));
+        assert_eq!(fitted(vec![row(rows.current_value_key(b"k"), kv.encode_to_vec()), log(3, 4)]), (9, 9));
     }
 }

@@ -34,7 +34,7 @@ impl Contents {
         let mut contents = Contents::default();
         let mut rows = Rows::new(backup, RESERVED);
         while let Some((key, entry)) = rows.next_if(|_| true)? {
-            if key == rows::default_owner_key() {
+            if key == rows::default_keyspace_owner_key() {
                 contents.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));
             } else if let Some(name) =
                 rows::RowKeys::keyspace_of(&key).filter(|name| key == rows::RowKeys::for_keyspace(name).head())

@@ -43,7 +43,7 @@ thread_local! {
 ///
 /// `report` receives the same failures as they occur. It may be called from a destructor, and must not call code that
 /// checks invariants.
-pub fn checked<T>(report: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> (T, Vec<String>) {
+pub fn run_with_invariant_checks<T>(report: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> (T, Vec<String>) {
     FAILURES.set(Some(Failures { locations: BTreeSet::new(), messages: Vec::new(), report: Box::new(report) }));
     IS_CHECKED.set(true);
     let result = work();
@@ -84,7 +84,7 @@ mod tests {
         let expected = [format!("2 is no rise ({}:{})", file!(), line!() - 1)];
         let (sender, reported) = std::sync::mpsc::channel();
         let report = move |message: &str| sender.send(message.to_owned()).unwrap();
-        let ((), failures) = checked(report, || [3, 2, 1].into_iter().for_each(rise));
+        let ((), failures) = run_with_invariant_checks(report, || [3, 2, 1].into_iter().for_each(rise));
         assert_eq!(failures, expected);
         assert_eq!(Vec::from_iter(reported), expected);
         rise(9);

@@ -193,18 +193,18 @@ thread_local! {
 /// Returns all probes in this build, whether hit or not, sorted by name.
 pub fn all_probes() -> Vec<Probe> {
     let mut probes: Vec<_> = inventory::iter::<Probe>.into_iter().copied().collect();
-    probes.extend(request_probes());
+    probes.extend(route_and_command_probes());
     probes.sort();
     probes
 }
 
 /// Returns the probes that represent an HTTP route or a Redis command.
-pub fn request_probes() -> Vec<Probe> {
+pub fn route_and_command_probes() -> Vec<Probe> {
     inventory::iter::<ProbeGroup>.into_iter().flat_map(ProbeGroup::probes).collect()
 }
 
 /// Starts counting the probes that this thread hits.
-pub fn listen() {
+pub fn start_counting_hits() {
     IS_LISTENING.set(true);
 }
 
@@ -216,7 +216,7 @@ pub fn set_listener(listener: fn(&'static str)) {
 }
 
 /// Runs `work` without counting its probe hits. A checker that calls server code must not add to the seed's coverage.
-pub fn muted<T>(work: impl FnOnce() -> T) -> T {
+pub fn without_counting_probes<T>(work: impl FnOnce() -> T) -> T {
     let was_listening = IS_LISTENING.replace(false);
     let result = work();
     IS_LISTENING.set(was_listening);
@@ -250,7 +250,7 @@ mod tests {
     fn a_probe_counts_only_while_its_thread_listens_and_its_condition_holds() {
         let pass = |number: u32| probe!(Reads, number > 1, "a test passes a probe");
         pass(2);
-        listen();
+        start_counting_hits();
         [1, 2, 3].into_iter().for_each(pass);
         assert_eq!(take_counts(), Counts::from([("a test passes a probe", 2)]));
         assert_eq!(take_counts(), Counts::new());
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn each_member_of_a_probe_group_is_counted_separately() {
-        listen();
+        start_counting_hits();
         for number in [1, 2, 2] {
             probe_each!(number > 1, "a test passes number", number, 1..=2);
         }

@@ -18,7 +18,7 @@ pub struct ReadPosition {
     /// The shard's epoch at the time of the read.
     pub epoch: Epoch,
     /// The applied index of the replica.
-    pub applied: u64,
+    pub applied_index: u64,
 }
 
 /// The state of a key as a read observed it.
@@ -52,7 +52,7 @@ pub enum ReadTrace {
     },
     /// The store deletes the rows that it has kept from a former replica in this range, because a shard serves these
     /// keys elsewhere.
-    OrphanDropped(KeyRange),
+    OrphanedRangeDropped(KeyRange),
 }
 
 thread_local! {

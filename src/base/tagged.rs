@@ -66,7 +66,7 @@ pub trait Tagged: Sized {
     /// Returns this value with the tagged `fields` that followed its released encoding filled in.
     fn with_fields(mut self, Fields(fields): Fields) -> Result<Self, BadField> {
         if !fields.is_sorted_by(|(one, _), (next, _)| one < next) {
-            return Err(BadField::Order);
+            return Err(BadField::TagOutOfOrder);
         }
         for (tag, value) in fields {
             self.set_field(tag, &value)?;
@@ -106,7 +106,7 @@ pub enum BadField {
     Malformed(u32),
     /// A tag is repeated or out of order.
     #[error("field tags are not in ascending order")]
-    Order,
+    TagOutOfOrder,
 }
 
 #[doc(hidden)]
@@ -164,6 +164,6 @@ mod tests {
         let read = |fields| Older::blank().with_fields(Fields(fields));
         assert_eq!(read(vec![(4, vec![0x80])]), Err(BadField::Malformed(4)));
         assert_eq!(read(vec![(4, vec![1, 1])]), Err(BadField::Malformed(4)));
-        assert_eq!(read(vec![(4, vec![1]), (4, vec![2])]), Err(BadField::Order));
+        assert_eq!(read(vec![(4, vec![1]), (4, vec![2])]), Err(BadField::TagOutOfOrder));
     }
 }

@@ -53,7 +53,7 @@ pub fn check(file: Option<PathBuf>, flags: &ConfigFlags, lists_all: bool) -> Exi
 }
 
 /// Runs `config default`, which prints a configuration file with every key, its default and its description.
-pub fn default() -> ExitCode {
+pub fn print_default() -> ExitCode {
     print(&default_toml())
 }
 

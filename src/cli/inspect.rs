@@ -60,7 +60,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         unowned_rows,
         ..
     } = inspection;
-    let Inspection { installing, installing_rows, orphaned_range_rows, .. } = inspection;
+    let Inspection { installing_replicas: installing, rows_being_installed: installing_rows, orphaned_range_rows, .. } = inspection;
     println!("replicas  {replicas} with data, {awaiting_snapshot} that wait for a snapshot; {tombstones} tombstones");
     println!("rows      {rows} of replicas ({}), {unowned_rows} without an owner", BinaryBytes(bytes));
     if installing > 0 {
@@ -110,7 +110,7 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<Inspection>
     };
     if prints_rows {
         let open = || {
-            if engine.check().is_err() {
+            if engine.check_disk_health().is_err() {
                 engine = Engine::open(&new_disk(), &path)?;
             }
             Ok(engine.view())
@@ -153,18 +153,18 @@ fn print_rows(dir: &Path, outdated: Option<KeyRange>, open: impl FnMut() -> Resu
             written.and_then(|()| writeln!(out, "# damaged, so writes may be missing from, and up to: {start}\t{end}"));
     }
     let mut ttl_lines = TtlLines::default();
-    let read = store::rescue_reopening(open, |row| {
+    let read = store::rescue_past_corrupt_pages(open, |row| {
         unreadable += usize::from(matches!(row, RescuedItem::Corrupt(_) | RescuedItem::Gap(..)));
         let line = match &row {
             RescuedItem::Row(key, value, None) => format!("{}\t{}", escape(key), escape(value)),
-            RescuedItem::Row(key, value, Some(RescuedTtl { millis, stamp })) => {
+            RescuedItem::Row(key, value, Some(RescuedTtl { millis, as_of_unix_millis: stamp })) => {
                 format!("{}{}\t{}", ttl_lines.before_row(*millis, *stamp), escape(key), escape(value))
             }
             RescuedItem::MaybeStale(key, value) => format!("# perhaps old: {}\t{}", escape(key), escape(value)),
-            RescuedItem::Unapplied(key, Some(value)) => {
+            RescuedItem::UnappliedWrite(key, Some(value)) => {
                 format!("# perhaps written later: {}\t{}", escape(key), escape(value))
             }
-            RescuedItem::Unapplied(key, None) => format!("# perhaps deleted later: {}", escape(key)),
+            RescuedItem::UnappliedWrite(key, None) => format!("# perhaps deleted later: {}", escape(key)),
             RescuedItem::Corrupt(key) => format!("# damaged: {}", escape(key)),
             RescuedItem::Gap(start, end) => format!("# damaged from, and up to: {}\t{}", escape(start), escape(end)),
         };

@@ -91,7 +91,7 @@ impl Write for Log {
 /// A recently written line, with the number of repeats that were suppressed since.
 struct RecentLine {
     text: Vec<u8>,
-    until: Instant,
+    suppress_repeats_until: Instant,
     repeats: u64,
 }
 
@@ -107,7 +107,7 @@ struct Writer<W> {
 impl<W: Write> Writer<W> {
     fn run(mut self, lines: &Receiver<Message>) {
         loop {
-            let message = match self.recent_lines.iter().map(|recent| recent.until).min() {
+            let message = match self.recent_lines.iter().map(|recent| recent.suppress_repeats_until).min() {
                 Some(until) => lines.recv_timeout(until.saturating_duration_since(Instant::now())),
                 None => lines.recv().map_err(|_| RecvTimeoutError::Disconnected),
             };
@@ -140,7 +140,7 @@ impl<W: Write> Writer<W> {
         if self.recent_lines.len() < RECENT_LINES_MAX {
             self.recent_lines.push(RecentLine {
                 text: text.to_vec(),
-                until: Instant::now() + REPEAT_WINDOW,
+                suppress_repeats_until: Instant::now() + REPEAT_WINDOW,
                 repeats: 0,
             });
         }
@@ -150,7 +150,7 @@ impl<W: Write> Writer<W> {
     /// Writes the repeat counts of the lines whose suppression window has expired at `now`, or of all lines if `now` is
     /// `None`.
     fn write_repeat_counts(&mut self, now: Option<Instant>) {
-        let is_over = |recent: &mut RecentLine| now.is_none_or(|now| recent.until <= now);
+        let is_over = |recent: &mut RecentLine| now.is_none_or(|now| recent.suppress_repeats_until <= now);
         let over: Vec<_> = self.recent_lines.extract_if(.., is_over).filter(|recent| recent.repeats > 0).collect();
         for RecentLine { text, repeats, .. } in over {
             let start = match (self.format, repeats) {

@@ -34,7 +34,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 use matrixkv_base::config::LoadedConfig;
-use matrixkv_ctl::{self as ctl, is_in_image, memory, out, runtime, values, volatile};
+use matrixkv_ctl::{self as ctl, is_in_container_image, memory, out, runtime, values, volatile};
 
 pub use self::config_flags::ConfigFlags;
 
@@ -89,7 +89,7 @@ impl NodeArgs {
 /// Points `ctl` at the node in the same container, using that node's secret or certificate. Applies only inside the
 /// MatrixKV image, and only if no `--node` is given.
 pub fn default_to_local_node(args: &mut ctl::CtlArgs) {
-    if !args.node.is_empty() || !is_in_image() {
+    if !args.node.is_empty() || !is_in_container_image() {
         return;
     }
     let lines = own_node::command_lines().into_iter().filter_map(|line| Cli::try_parse_from(line).ok());

@@ -31,7 +31,7 @@ const SETUID_HELPER: &str = "/usr/local/libexec/matrixkv-as-user";
 
 /// Transfers `dir_data` to the user in `MATRIXKV_RUN_AS`, and then calls [`exec_as_user`].
 pub fn switch_user(dir_data: &Path) -> Result<Option<String>> {
-    if let Some((user, group)) = pending_switch()? {
+    if let Some((user, group)) = uid_gid_to_switch_to()? {
         // Ignore errors: the directory may be usable anyway, as on a network share without owners. If it is not, the
         // node reports that.
         let _ = chown_data_dir(dir_data, user, group);
@@ -40,14 +40,14 @@ pub fn switch_user(dir_data: &Path) -> Result<Option<String>> {
 }
 
 /// Returns the UID and GID to switch to, if this process still runs as root.
-fn pending_switch() -> Result<Option<(u32, u32)>> {
+fn uid_gid_to_switch_to() -> Result<Option<(u32, u32)>> {
     Ok(requested_ids()?.filter(|(user, _)| *user != 0 && rustix::process::geteuid().is_root()))
 }
 
 /// Re-executes this program as the user in `MATRIXKV_RUN_AS`. Returns `Ok` only if the process continues as its current
 /// user, with a warning if a switch was wanted but not possible.
 pub fn exec_as_user(dir_data: &Path) -> Result<Option<String>> {
-    let Some((user, group)) = pending_switch()? else { return Ok(None) };
+    let Some((user, group)) = uid_gid_to_switch_to()? else { return Ok(None) };
     let program = env::current_exe().context("this program's own path")?;
     // Switch by `exec`, since changing the user in place would not affect threads that are already running.
     let error = Command::new(program).args(env::args_os().skip(1)).uid(user).gid(group).exec();

@@ -10,7 +10,7 @@ use std::{
 use futures_util::FutureExt;
 use matrixkv_base::{
     config::{Config, LoadedConfig},
-    planted::CAN_PLANT,
+    planted::CAN_PLANT_BUGS,
     types::ClusterVersion,
 };
 use matrixkv_env::{
@@ -88,7 +88,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     };
     protection.warning.iter().for_each(|warning| tracing::warn!("{warning}"));
     config.address_mistake_warning = runtime.block_on(own_address::address_warning(&config));
-    let options = NodeOptions { config, http_address, build: ClusterVersion::BUILD };
+    let options = NodeOptions { config, http_address, newest_supported_version: ClusterVersion::BUILD };
     let outcome = runtime.block_on(run(options, protection));
     shut_down_runtime(runtime);
     match outcome {
@@ -188,7 +188,7 @@ async fn run(options: NodeOptions, protection: PortSecurity) -> Result<(), NodeF
         tokio::spawn(tls.run_reload_loop());
     }
     let env = RealEnv::for_node(protection.tls, protection.filter);
-    if CAN_PLANT {
+    if CAN_PLANT_BUGS {
         panic_on_sigusr2(&env.clone().into_platform());
     }
     // Poll the node's future on the main thread, where none of the node's blocking system calls can stall it.

@@ -5,7 +5,7 @@ use std::{path::PathBuf, process::ExitCode};
 use anyhow::Result;
 use clap::Args;
 use matrixkv_env::real::{ReadOnlyDisk, RealEnv};
-use matrixkv_node::TakenBack;
+use matrixkv_node::RestoredQuarantinedFiles;
 
 use super::{ConfigFlags, security};
 
@@ -19,7 +19,7 @@ pub struct TakeBackArgs {
     pub cfg: Option<PathBuf>,
     /// The flags of the node.
     #[command(flatten)]
-    pub keys: ConfigFlags,
+    pub config_flags: ConfigFlags,
     /// Nodes that need not answer. You vouch that no `ctl recover --yes` has run since the files were set aside
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     pub stopped: Vec<String>,
@@ -28,7 +28,7 @@ pub struct TakeBackArgs {
 /// Runs `matrixkv take-back`, and prints the result or the reason why it was refused.
 pub fn take_back(args: TakeBackArgs) -> ExitCode {
     match run(args) {
-        Ok(TakenBack { store, displaced }) => {
+        Ok(RestoredQuarantinedFiles { UnquarantineResult: store, displaced_files_pattern: displaced }) => {
             println!("the files of {store} are in use again, and those that were in the way are kept as {displaced}");
             println!("start the node now");
             ExitCode::SUCCESS
@@ -40,12 +40,12 @@ pub fn take_back(args: TakeBackArgs) -> ExitCode {
     }
 }
 
-fn run(args: TakeBackArgs) -> Result<TakenBack> {
-    let config = args.keys.load(args.cfg)?.config;
+fn run(args: TakeBackArgs) -> Result<RestoredQuarantinedFiles> {
+    let config = args.config_flags.load(args.cfg)?.config;
     let runtime = super::runtime();
     let outcome = runtime.block_on(async {
         let env = RealEnv::connected(None, security::read_tls(&mut config.clone())?).into_platform();
-        Ok(matrixkv_node::take_back(&env, &ReadOnlyDisk::default(), &config, &args.stopped).await?)
+        Ok(matrixkv_node::restore_quarantined_files(&env, &ReadOnlyDisk::default(), &config, &args.stopped).await?)
     });
     // Do not wait for the runtime's threads: one may still be blocked in a DNS lookup.
     runtime.shutdown_background();

@@ -105,7 +105,7 @@ struct BatchQueueState {
     /// The queued requests, keyed by arrival order.
     parts: BTreeMap<u64, QueuedPart>,
     /// Number of requests queued so far, which is also the latest request's key in `parts`.
-    arrivals: u64,
+    enqueued_count: u64,
     /// Whether a task has been spawned that will send the queued requests.
     has_sender: bool,
 }
@@ -116,7 +116,7 @@ pub(super) struct QueuedPartHandle<'a> {
     queue: &'a BatchQueue,
     /// The request's arrival number, which identifies it in the queue. `None` once the request is known to have left
     /// the queue.
-    number: Option<u64>,
+    arrival_number: Option<u64>,
     outcome: oneshot::Receiver<PartOutcome>,
 }
 
@@ -126,11 +126,11 @@ impl BatchQueue {
     pub fn push(&self, part: BatchPart, timeout: Duration) -> (QueuedPartHandle<'_>, bool) {
         let (caller, outcome) = oneshot::channel();
         let mut state = self.state();
-        state.arrivals += 1;
-        let number = state.arrivals;
+        state.enqueued_count += 1;
+        let number = state.enqueued_count;
         state.parts.insert(number, QueuedPart { part, timeout, caller });
         (
-            QueuedPartHandle { queue: self, number: Some(number), outcome },
+            QueuedPartHandle { queue: self, arrival_number: Some(number), outcome },
             !std::mem::replace(&mut state.has_sender, true),
         )
     }
@@ -174,7 +174,7 @@ impl QueuedPartHandle<'_> {
     /// Waits for the outcome of the queued request.
     pub async fn outcome(&mut self) -> PartOutcome {
         let outcome = (&mut self.outcome).await;
-        self.number = None;
+        self.arrival_number = None;
         outcome.unwrap_or_else(|_| {
             PartOutcome::Failed(RequestError::Lost("the task sending the batch has stopped".into()))
         })
@@ -182,7 +182,7 @@ impl QueuedPartHandle<'_> {
 
     /// Removes the request from the batch queue. Returns `false` if it was no longer queued, and so may have been sent.
     pub fn withdraw(&mut self) -> bool {
-        self.number.take().is_some_and(|number| self.queue.state().parts.remove(&number).is_some())
+        self.arrival_number.take().is_some_and(|number| self.queue.state().parts.remove(&number).is_some())
     }
 }
 

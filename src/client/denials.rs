@@ -17,7 +17,7 @@ const USER_PROPAGATION_DELAY: Duration = Duration::from_secs(8);
 #[derive(Default)]
 pub struct DenialTracker {
     /// Start of the current unbroken series of denials by a node that can reach Prophet.
-    since: Option<Instant>,
+    denied_since: Option<Instant>,
 }
 
 impl DenialTracker {
@@ -25,11 +25,11 @@ impl DenialTracker {
     /// that retrying is pointless.
     pub async fn is_permanent(&mut self, env: &Platform, nodes: &[String], is_denied: bool) -> bool {
         if !is_denied || cannot_reach_prophet(env, nodes).await {
-            self.since = None;
+            self.denied_since = None;
             return false;
         }
         let now = env.now();
-        now.since(*self.since.get_or_insert(now)) >= USER_PROPAGATION_DELAY
+        now.since(*self.denied_since.get_or_insert(now)) >= USER_PROPAGATION_DELAY
     }
 }
 

@@ -26,10 +26,10 @@ use super::{Client, Event, Failure, Keys, Start, Step, Txn, When, retries::rando
 const RENEWAL_TTL_DIVISOR: u32 = 3;
 /// A holder considers its lock lost early by the TTL divided by this number, because a node's clock may run faster than
 /// its own.
-const MARGIN_TTL_DIVISOR: u32 = 10;
+const SAFETY_MARGIN_TTL_DIVISOR: u32 = 10;
 /// The per-node timeout of lock requests is the TTL divided by this number, which leaves time to fail over to another
 /// node.
-const TIMEOUT_TTL_DIVISOR: u32 = 5;
+const REQUEST_TIMEOUT_TTL_DIVISOR: u32 = 5;
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Retry period for lock requests, if the client has no retries configured.
 const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(30);
@@ -157,7 +157,7 @@ impl<E: Env> Client<E> {
 
     /// Returns a clone of this client with the timeout and retries that suit a lock with this `ttl`.
     fn lock_client(&self, ttl: Duration) -> Client<E> {
-        let client = self.clone().with_timeout(self.nodes.timeout.min(TIMEOUT_MIN.max(ttl / TIMEOUT_TTL_DIVISOR)));
+        let client = self.clone().with_timeout(self.nodes.timeout.min(TIMEOUT_MIN.max(ttl / REQUEST_TIMEOUT_TTL_DIVISOR)));
         if self.retries.is_some() { client } else { client.with_retries(DEFAULT_RETRY_PERIOD) }
     }
 
@@ -225,7 +225,7 @@ impl<E: Env> LockTask<E> {
                 is_released.await
             }
         };
-        let result = self.client.txn(&self.when_held().then(Step::delete(&self.key))).await;
+        let result = self.client.txn(&self.txn_conditional_on_lock().then(Step::delete(&self.key))).await;
         if let Ok(released) = released {
             let _ = released.send(result.map(|result| result.is_then));
         }
@@ -260,7 +260,7 @@ impl<E: Env> LockTask<E> {
     /// Renews the lock until it is lost.
     async fn keep_alive(&self) {
         let env = &self.client.nodes.env;
-        let left_at_renewal = self.ttl - self.ttl / MARGIN_TTL_DIVISOR - self.ttl / RENEWAL_TTL_DIVISOR;
+        let left_at_renewal = self.ttl - self.ttl / SAFETY_MARGIN_TTL_DIVISOR - self.ttl / RENEWAL_TTL_DIVISOR;
         loop {
             env.sleep(self.time_left().saturating_sub(left_at_renewal)).await;
             let left = self.time_left();
@@ -277,7 +277,7 @@ impl<E: Env> LockTask<E> {
     async fn renew(&self) -> Result<bool, Failure> {
         let sent = self.now();
         buggify!(Client, "client-lock-renewal-late");
-        let is_held = self.client.txn(&self.when_held().then(Step::expire(&self.key, Some(self.ttl)))).await?.is_then;
+        let is_held = self.client.txn(&self.txn_conditional_on_lock().then(Step::expire(&self.key, Some(self.ttl)))).await?.is_then;
         if is_held {
             self.extend_deadline(sent);
         }
@@ -288,7 +288,7 @@ impl<E: Env> LockTask<E> {
     /// the TTL, minus a safety margin.
     fn extend_deadline(&self, sent: Instant) {
         planted!(LockTtlFromResponse, let sent = self.now());
-        let until = sent + (self.ttl - self.ttl / MARGIN_TTL_DIVISOR);
+        let until = sent + (self.ttl - self.ttl / SAFETY_MARGIN_TTL_DIVISOR);
         planted!(HoldLockPastTtl, let until = until + self.ttl);
         *self.valid_until.lock().expect("lock poisoned") = until;
     }
@@ -297,7 +297,7 @@ impl<E: Env> LockTask<E> {
         self.valid_until.lock().expect("lock poisoned").since(self.now())
     }
 
-    fn when_held(&self) -> Txn {
+    fn txn_conditional_on_lock(&self) -> Txn {
         Txn::new().when_value(&self.key, &self.holder)
     }
 

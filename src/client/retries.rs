@@ -18,7 +18,7 @@ use matrixkv_base::{
     invariant::invariant,
     probe::probe,
     types::{Attempts, Rng},
-    wire::StaleNumber,
+    wire::StaleSequenceNumber,
 };
 use matrixkv_env::{Backoff, Platform, within};
 
@@ -58,7 +58,7 @@ pub struct RetryCounts {
     /// Retries after an attempt that had no effect.
     pub after_refusal: u64,
     /// Retries after an attempt with an unknown outcome.
-    pub after_unknown: u64,
+    pub after_unknown_outcome: u64,
 }
 
 /// The state shared by all attempts of one write.
@@ -128,7 +128,7 @@ impl Retries {
                 );
                 // Drop the old lease first, so that the new one reuses the same session.
                 in_flight.lease = None;
-                in_flight.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.next));
+                in_flight.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.StaleSequenceNumber));
                 response = in_flight.send(nodes, request, &key).await;
             }
             let result = classify(response);
@@ -172,7 +172,7 @@ impl Retries {
                 return Err(failure);
             }
             if is_unknown {
-                self.counts().after_unknown += 1;
+                self.counts().after_unknown_outcome += 1;
             } else {
                 self.counts().after_refusal += 1;
             }
@@ -201,11 +201,11 @@ pub(super) fn random_name(rng: &mut Rng) -> String {
     format!("{:016x}{:016x}", rng.id(), rng.id())
 }
 
-fn stale_number(response: &Answer) -> Option<StaleNumber> {
+fn stale_number(response: &Answer) -> Option<StaleSequenceNumber> {
     if response.status != 409 {
         return None;
     }
-    Some(StaleNumber { next: ErrorFields::parse(response)?.next_number? })
+    Some(StaleSequenceNumber { StaleSequenceNumber: ErrorFields::parse(response)?.next_number? })
 }
 
 /// Converts `failure` to [`Failure::Unknown`]. A rejected retry does not prove that the earlier attempts had no effect.

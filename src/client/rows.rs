@@ -19,7 +19,7 @@ use super::{Client, Failure, Keys};
 const PAGE_ROWS: Threshold<usize> = threshold!("client-page-rows", 1000);
 /// Number of rows in the first page of a reverse scan, whose caller usually wants only the newest few. Each later page
 /// is four times as large, up to [`PAGE_ROWS`].
-const FIRST_REVERSE_ROWS: usize = 16;
+const REVERSE_FIRST_PAGE_ROWS: usize = 16;
 
 /// A stream of the keys and values in a range, in scan order. Each page is read at a single point in time, but the next
 /// page may be read at a later one. The [`Stream`] ends after the last row, or after a [`Failure`].
@@ -53,7 +53,7 @@ impl<E: Env> Client<E> {
 
     /// Returns a stream of rows like [`Self::rows`], but in descending key order.
     pub fn rows_reverse(&self, keys: Keys) -> Rows {
-        let first = (self.clone(), Some(keys), FIRST_REVERSE_ROWS);
+        let first = (self.clone(), Some(keys), REVERSE_FIRST_PAGE_ROWS);
         let pages = stream::try_unfold(first, |(client, rest, rows_max)| async move {
             let Some(rest) = rest.filter(|rest| rest.contains(&rest.start)) else { return Ok(None) };
             let rows_max = rows_max.min(PAGE_ROWS.get());

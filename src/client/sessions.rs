@@ -29,7 +29,7 @@ struct SessionPoolState {
     /// cluster's version never decreases.
     version: Option<ClusterVersion>,
     /// Number of sessions created so far.
-    slots: usize,
+    session_count: usize,
     /// The slot numbers of the idle sessions. They are reused in LIFO order, so that surplus sessions stay unused and
     /// expire when concurrency drops.
     free_slots: Vec<usize>,
@@ -83,8 +83,8 @@ impl SessionPool {
         let micros = unix_time.as_micros() as u64;
         state.clock_offset_micros = state.clock_offset_micros.max(at_least.saturating_sub(micros));
         state.last_number = micros.saturating_add(state.clock_offset_micros).max(state.last_number.saturating_add(1));
-        let slot = state.free_slots.pop().unwrap_or(state.slots);
-        state.slots = state.slots.max(slot + 1);
+        let slot = state.free_slots.pop().unwrap_or(state.session_count);
+        state.session_count = state.session_count.max(slot + 1);
         SessionLease { sessions: self, slot, header: format!("{}-{slot} {}", self.client_name, state.last_number) }
     }
 

@@ -90,7 +90,7 @@ pub enum Event {
 impl Event {
     /// Returns the event's name in the HTTP API, and its keys and values with their field names.
     #[doc(hidden)]
-    pub fn parts(&self) -> (&'static str, Vec<(&'static str, &[u8])>) {
+    pub fn name_and_fields(&self) -> (&'static str, Vec<(&'static str, &[u8])>) {
         match self {
             Event::Put { key, value, .. } => ("put", vec![("key", key), ("value", value)]),
             Event::Delete(key) => ("delete", vec![("key", key)]),

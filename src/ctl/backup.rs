@@ -30,7 +30,7 @@ use super::{
     usage_error, waiting,
 };
 use crate::{
-    is_in_image,
+    is_in_container_image,
     out::{self, print_line},
     volatile::{Mounts, Volatility},
 };
@@ -129,7 +129,7 @@ impl BackupArgs {
             return Ok(());
         }
         match Mounts::read().volatility(&directory) {
-            Some(why @ (Volatility::ContainerLayer | Volatility::AnonymousVolume)) if is_in_image() => Err(format!(
+            Some(why @ (Volatility::ContainerLayer | Volatility::AnonymousVolume)) if is_in_container_image() => Err(format!(
                 "{} {why}, so no backup is made. Name a directory on a mounted volume, or add --copy-out if you will \
                  copy the files out of the container",
                 shown(&directory)

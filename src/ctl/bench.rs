@@ -98,7 +98,7 @@ pub(super) async fn bench(env: &Platform, nodes: &[String], options: BenchOption
     drop(done);
     let (splits, after) = poll_splits(env, nodes, before, began + options.duration, &mut finished).await;
     let retried = tool.take_retry_counts();
-    let retries = retried.after_refusal + retried.after_unknown;
+    let retries = retried.after_refusal + retried.after_unknown_outcome;
     report(&results, options, retries, &splits, [before, after], env.now().since(began))
 }
 

@@ -17,7 +17,7 @@ static CAUGHT_SIGNAL: OnceLock<Signal> = OnceLock::new();
 
 /// Fails if a signal has been caught. A backup verification has no `await` at which it could be cancelled, so it calls
 /// this on each read.
-pub(super) fn check() -> io::Result<()> {
+pub(super) fn fail_if_interrupted() -> io::Result<()> {
     CAUGHT_SIGNAL.get().map_or(Ok(()), |_| Err(io::Error::other("the command is interrupted")))
 }
 

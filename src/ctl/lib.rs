@@ -468,7 +468,7 @@ fn print_response<T: DeserializeOwned>(
         Ok(response) => response.body,
         Err(exit_status) => return exit_status,
     };
-    let RenderedOutput { lines, status, shard_index } = match decode(&body) {
+    let RenderedOutput { lines, status, selected_shard_index: shard_index } = match decode(&body) {
         Ok(response) => show(response),
         Err(error) => {
             if out::is_json() && decode::<Value>(&body).is_ok() {
@@ -564,6 +564,6 @@ pub fn runtime() -> tokio::runtime::Runtime {
 }
 
 /// Returns whether this process runs in the MatrixKV container image.
-pub fn is_in_image() -> bool {
+pub fn is_in_container_image() -> bool {
     std::env::var(matrixkv_base::config::IN_IMAGE).is_ok_and(|value| value == "true")
 }

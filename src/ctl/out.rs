@@ -56,16 +56,16 @@ pub fn try_print(line: impl Display) -> io::Result<()> {
         _ if is_json() => format!("\\u{:04x}", u32::from(control)),
         _ => control.escape_debug().to_string(),
     });
-    try_bytes(escaped.as_bytes())
+    try_print_bytes(escaped.as_bytes())
 }
 
 /// Prints raw bytes. If the pipe is closed, as in `matrixkv ctl operators | head`, the process exits silently.
 pub fn bytes(bytes: &[u8]) {
-    try_bytes(bytes).unwrap_or_else(|error| exit(&error));
+    try_print_bytes(bytes).unwrap_or_else(|error| exit(&error));
 }
 
 /// Prints raw bytes like [`bytes`], but returns errors, so that the caller can clean up before it calls [`exit`].
-pub fn try_bytes(bytes: &[u8]) -> io::Result<()> {
+pub fn try_print_bytes(bytes: &[u8]) -> io::Result<()> {
     stdout().write_all(bytes).and_then(|()| stdout().flush())
 }
 
@@ -79,7 +79,7 @@ pub fn exit(error: &io::Error) -> ! {
 }
 
 /// Returns a key or value as text, or `None` if it needs escapes.
-pub fn plain(bytes: &[u8]) -> Option<&str> {
+pub fn as_plain_text(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| !text.contains(char::is_control))
 }
 

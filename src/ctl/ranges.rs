@@ -16,7 +16,7 @@ use crate::out::{self, print_line};
 /// [`COUNTED_BYTES_MAX`]. Counting costs time per key, whereas the deletion does not.
 const COUNTED_KEYS_MAX: u64 = PAGE_ROWS_MAX;
 /// The number of bytes after which the count of the keys to delete stops.
-const COUNTED_BYTES_MAX: usize = 16 << 20;
+const KEY_COUNT_SCAN_BYTES_MAX: usize = 16 << 20;
 
 /// The keys to delete.
 pub(super) enum KeysToDelete {
@@ -44,7 +44,7 @@ impl KeysToDelete {
         }
     }
 
-    fn report(&self, KeyCount { keys, is_complete }: KeyCount) {
+    fn print_deleted_count(&self, KeyCount { keys, is_complete }: KeyCount) {
         let (mut object, words) = match self {
             KeysToDelete::Prefix(prefix) => (json!({ "prefix": prefix }), format!("that begin with {prefix:?}")),
             KeysToDelete::Between(start, end) => {
@@ -89,7 +89,7 @@ pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> Co
             }
         })
     };
-    deleting.await.map(|count| range.report(count)).err().unwrap_or(CommandStatus::Done)
+    deleting.await.map(|count| range.print_deleted_count(count)).err().unwrap_or(CommandStatus::Done)
 }
 
 /// Counts the keys in a range with a bounded scan. The deletion returns no count, but an administrator should notice
@@ -97,7 +97,7 @@ pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> Co
 async fn count(client: &Client<Platform>, mut pages: ScanPager) -> Result<KeyCount, CommandStatus> {
     let mut keys = 0;
     let mut bytes = 0;
-    while !pages.is_done() && keys < COUNTED_KEYS_MAX && bytes < COUNTED_BYTES_MAX {
+    while !pages.is_done() && keys < COUNTED_KEYS_MAX && bytes < KEY_COUNT_SCAN_BYTES_MAX {
         let (page, body) = pages.read(client, COUNTED_KEYS_MAX - keys).await?;
         keys += page.rows.len() as u64;
         bytes += body.len();

@@ -173,7 +173,7 @@ impl AdminClient<'_> {
                         return Ok(preview);
                     }
                 }
-                503 if self.env.now() < deadline => report_once(reason(status, &body), &mut reported),
+                503 if self.env.now() < deadline => print_retry_reason_if_new(reason(status, &body), &mut reported),
                 _ => bail!(reason(status, &body)),
             }
             self.env.sleep(POLL_INTERVAL).await;
@@ -203,7 +203,7 @@ impl AdminClient<'_> {
             if self.env.now() >= deadline {
                 bail!(message);
             }
-            report_once(message, &mut reported);
+            print_retry_reason_if_new(message, &mut reported);
             self.env.sleep(POLL_INTERVAL).await;
             // Start over, since Prophet's leader may have lost its quorum in the meantime. The commands are idempotent.
             next = 0;
@@ -220,7 +220,7 @@ impl AdminClient<'_> {
 }
 
 /// Prints the reason for a retry, unless it equals the last one that was `reported`.
-fn report_once(message: String, reported: &mut String) {
+fn print_retry_reason_if_new(message: String, reported: &mut String) {
     if message != *reported {
         eprintln!("matrixkv: {message}; trying again");
         *reported = message;

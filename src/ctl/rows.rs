@@ -31,12 +31,12 @@ const VALUE_NAMES: [&str; 4] = ["value", "values", "val", "data"];
 const ROW_OVERHEAD_BYTES: u64 = 200;
 
 /// The last line on which a header row is detected. A header may come below a title.
-const HEADER_LINE_MAX: usize = 10;
+const HEADER_SEARCH_LINES_MAX: usize = 10;
 
 const HEADER_BELOW_TITLE_ERROR: &str = "this looks like a header row below a title; remove the rows above it and give --header, or give \
                      --no-header to load them all as keys";
-const TITLE_ERROR: &str = "this first row has no value and looks like a title; --header skips it, --no-header loads it";
-const HEADER_ERROR: &str = "this looks like a header row; --header skips it, --no-header loads it";
+const TITLE_ROW_ERROR: &str = "this first row has no value and looks like a title; --header skips it, --no-header loads it";
+const HEADER_ROW_ERROR: &str = "this looks like a header row; --header skips it, --no-header loads it";
 const SWAPPED_COLUMNS_ERROR: &str = "this header row has the value before the key; swap the columns, or give --no-header to load \
                        this row and the others as they are";
 const QUOTED_FIELD_ERROR: &str =
@@ -148,7 +148,7 @@ impl RowsFile {
 /// Returns the limit, in bytes, for both the file's size and the memory of its rows. The limit is a third of the usable
 /// memory, because all rows are held at the same time and a load needs more on top.
 fn memory_max() -> u64 {
-    static MEMORY_MAX: LazyLock<u64> = LazyLock::new(|| memory::usable().map_or(u64::MAX, |bytes| bytes / 3));
+    static MEMORY_MAX: LazyLock<u64> = LazyLock::new(|| memory::usable_bytes().map_or(u64::MAX, |bytes| bytes / 3));
     *MEMORY_MAX
 }
 
@@ -318,7 +318,7 @@ impl<'a> RowParser<'a> {
     fn should_skip_row(&mut self, key: &str, value: &str, is_csv: bool) -> Result<bool> {
         let is_first = !std::mem::replace(&mut self.has_rows, true);
         let is_skipped = is_first && self.options.header;
-        let is_far_down = !is_first && self.row_line > HEADER_LINE_MAX;
+        let is_far_down = !is_first && self.row_line > HEADER_SEARCH_LINES_MAX;
         if self.options.no_header || self.reader.is_escaped || is_far_down {
             return Ok(is_skipped);
         }
@@ -342,10 +342,10 @@ impl<'a> RowParser<'a> {
             self.warnings.insert(HEADER_SKIPPED_WARNING, self.row_line);
             return Ok(true);
         }
-        reject_if(is_header, if is_first { HEADER_ERROR } else { HEADER_BELOW_TITLE_ERROR })?;
+        reject_if(is_header, if is_first { HEADER_ROW_ERROR } else { HEADER_BELOW_TITLE_ERROR })?;
         if let Some(line) = title.filter(|_| !value.is_empty()) {
             self.row_line = line;
-            bail!(TITLE_ERROR);
+            bail!(TITLE_ROW_ERROR);
         }
         Ok(false)
     }
@@ -454,12 +454,12 @@ mod tests {
     #[test]
     fn ambiguous_file_is_rejected_unless_an_option_resolves_the_ambiguity() {
         for (text, line, message, options, rows) in [
-            ("key\tvalue\na\t1\n", 1, HEADER_ERROR, "--header", "a=1"),
-            ("key\tvalue\na\t1\n", 1, HEADER_ERROR, "--no-header", "a=1|key=value"),
-            ("id, name\nname,data\n", 1, HEADER_ERROR, "--header", "name=data"),
+            ("key\tvalue\na\t1\n", 1, HEADER_ROW_ERROR, "--header", "a=1"),
+            ("key\tvalue\na\t1\n", 1, HEADER_ROW_ERROR, "--no-header", "a=1|key=value"),
+            ("id, name\nname,data\n", 1, HEADER_ROW_ERROR, "--header", "name=data"),
             ("value,key\n1,a\n", 1, SWAPPED_COLUMNS_ERROR, "--no-header", "1=a|value=key"),
             ("title,\nkey,value\n", 2, HEADER_BELOW_TITLE_ERROR, "--no-header", "key=value|title="),
-            ("Report\t\n\t\na\t1\n", 1, TITLE_ERROR, "--header", "a=1"),
+            ("Report\t\n\t\na\t1\n", 1, TITLE_ROW_ERROR, "--header", "a=1"),
             ("\"a\"\t\"1\"\n", 1, QUOTED_FIELD_ERROR, "--format csv", "a=1"),
             ("a\t\"[\"\"x\"\"]\"\n", 1, QUOTED_FIELD_ERROR, "--format tsv", "a=\"[\"\"x\"\"]\""),
             ("a\t1\t2\n", 1, EXTRA_COLUMN_ERROR, "--format tsv", "a=1\t2"),

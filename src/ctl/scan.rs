@@ -78,7 +78,7 @@ pub(super) struct ScanPager {
     next: Option<Bytes>,
     end: Bytes,
     /// The start of the range in a reverse scan, and `None` in a forward scan.
-    reverse_to: Option<Bytes>,
+    reverse_scan_lower_bound: Option<Bytes>,
     /// The `consistent` query parameter of the first page.
     consistent: Option<bool>,
     is_keys_only: bool,
@@ -92,7 +92,7 @@ impl ScanPager {
         ScanPager {
             next,
             end,
-            reverse_to: None,
+            reverse_scan_lower_bound: None,
             consistent: Some(false),
             is_keys_only: false,
             wants_ttls: false,
@@ -114,8 +114,8 @@ impl ScanPager {
 
     /// Switches to reverse order. Must be called before the first page is read.
     fn reverse(&mut self) {
-        self.reverse_to = self.next.take();
-        self.next = self.reverse_to.is_some().then(|| self.end.clone());
+        self.reverse_scan_lower_bound = self.next.take();
+        self.next = self.reverse_scan_lower_bound.is_some().then(|| self.end.clone());
     }
 
     /// Returns whether all pages have been read.
@@ -126,7 +126,7 @@ impl ScanPager {
     /// Returns the request path for the next page, with the additional query `parameters`.
     fn path(&self, parameters: &str) -> String {
         let next = self.next.clone().unwrap_or_default();
-        let range = match &self.reverse_to {
+        let range = match &self.reverse_scan_lower_bound {
             Some(start) => {
                 format!("reverse=true&{}&{}", bound_parameter("start", start), bound_parameter("end", &next))
             }
@@ -283,10 +283,10 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
         rows_left = rows_left.saturating_sub(page.rows.len() as u64);
         let print = move || match out::is_json() {
             true => out::try_print(String::from_utf8_lossy(&body)),
-            false if keys_only => out::try_bytes(keys_text(&page.rows).as_bytes()),
+            false if keys_only => out::try_print_bytes(keys_text(&page.rows).as_bytes()),
             false => {
                 let ttls = parse_ttls(&body).map_err(|error| io::Error::other(format!("{error:#}")))?;
-                out::try_bytes(rows_text(&page.rows, &ttls).as_bytes())
+                out::try_print_bytes(rows_text(&page.rows, &ttls).as_bytes())
             }
         };
         if let Err(error) = pages.print(client, print).await {
@@ -359,7 +359,7 @@ fn keys_text(rows: &[(Bytes, Bytes)]) -> String {
 
 /// Formats a row without escapes, or returns `None` if `ctl load` would not read it back exactly.
 fn plain_row(key: &[u8], value: &[u8]) -> Option<String> {
-    let (key, value) = out::plain(key).zip(out::plain(value))?;
+    let (key, value) = out::as_plain_text(key).zip(out::as_plain_text(value))?;
     let is_plain = key.len() <= KEY_BYTES_MAX && !key.starts_with(BYTE_ORDER_MARK) && !PairReader::is_header(key);
     (is_plain && !is_ambiguous(key, value)).then(|| format!("{key}\t{value}\n"))
 }

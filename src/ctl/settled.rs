@@ -62,7 +62,7 @@ struct ClusterSample {
 struct QuietPeriod {
     since: Instant,
     operators_started: u64,
-    shards: usize,
+    shard_count: usize,
 }
 
 pub(super) async fn settled(env: &Platform, nodes: &[String], options: SettleOptions) -> CommandStatus {
@@ -81,10 +81,10 @@ pub(super) async fn settled(env: &Platform, nodes: &[String], options: SettleOpt
                 let quiet = quiet.get_or_insert(QuietPeriod {
                     since: now,
                     operators_started: sample.operators_started,
-                    shards: sample.shards,
+                    shard_count: sample.shards,
                 });
                 // Merges do not run as operators, so detect them by a drop in the shard count.
-                if sample.operators_started != quiet.operators_started || sample.shards < quiet.shards {
+                if sample.operators_started != quiet.operators_started || sample.shards < quiet.shard_count {
                     Some("something moved".into())
                 } else if now.since(quiet.since) >= options.quiet_period {
                     report(&sample, quiet.since.since(began), now.since(quiet.since));

@@ -23,7 +23,7 @@ pub(super) struct RenderedOutput {
     pub lines: Vec<String>,
     pub status: CommandStatus,
     /// The index of a shard in the `/shards` response, if the command asked for only that shard.
-    pub shard_index: Option<usize>,
+    pub selected_shard_index: Option<usize>,
 }
 
 impl From<String> for RenderedOutput {
@@ -34,13 +34,13 @@ impl From<String> for RenderedOutput {
 
 impl From<Vec<String>> for RenderedOutput {
     fn from(lines: Vec<String>) -> RenderedOutput {
-        RenderedOutput { lines, status: CommandStatus::Done, shard_index: None }
+        RenderedOutput { lines, status: CommandStatus::Done, selected_shard_index: None }
     }
 }
 
 impl RenderedOutput {
     fn not_found(reason: String) -> RenderedOutput {
-        RenderedOutput { lines: vec![reason], status: CommandStatus::NotFound, shard_index: None }
+        RenderedOutput { lines: vec![reason], status: CommandStatus::NotFound, selected_shard_index: None }
     }
 }
 
@@ -99,7 +99,7 @@ pub(super) fn status(status: Status, now: Duration) -> RenderedOutput {
     RenderedOutput {
         lines,
         status: if healthy { CommandStatus::Done } else { CommandStatus::Unhealthy },
-        shard_index: None,
+        selected_shard_index: None,
     }
 }
 
@@ -115,7 +115,7 @@ pub(super) fn can_stop(status: Status, node: &str) -> RenderedOutput {
     RenderedOutput {
         lines: std::iter::once(verdict).chain(obstacles).chain(zone_notices(&status)).collect(),
         status: exit_status,
-        shard_index: None,
+        selected_shard_index: None,
     }
 }
 
@@ -170,7 +170,7 @@ pub(super) fn shard_for_key(shards: Shards, key: &str, names: &NodeNames) -> Ren
 
 fn first_shard(shards: &Shards, names: &NodeNames, is_wanted: impl Fn(&Shard) -> bool) -> Option<RenderedOutput> {
     let index = shards.all().iter().position(is_wanted)?;
-    Some(RenderedOutput { shard_index: Some(index), ..shard_table(&shards.all()[index..=index], names).into() })
+    Some(RenderedOutput { selected_shard_index: Some(index), ..shard_table(&shards.all()[index..=index], names).into() })
 }
 
 /// Renders `/explain`, with node names added to the stores.

@@ -73,7 +73,7 @@ impl Mounts {
 
     /// Returns why the files in `directory` are not durable, or `None` if they appear to be.
     pub fn volatility(&self, directory: &Path) -> Option<Volatility> {
-        let directory = resolved(directory)?;
+        let directory = resolve_path(directory)?;
         let mount = self.mount_of(&directory)?;
         let top = self.mount_of(Path::new("/"))?;
         // A file of `CONTAINER_MARKERS` does not prove that this is a container: a machine that was built from a
@@ -98,7 +98,7 @@ impl Mounts {
 
     /// Returns the mount point of the file system that contains `directory`.
     pub fn mount_point_of(&self, directory: &Path) -> Option<PathBuf> {
-        Some(self.mount_of(&resolved(directory)?)?.point)
+        Some(self.mount_of(&resolve_path(directory)?)?.point)
     }
 
     fn mount_of(&self, directory: &Path) -> Option<Mount<'_>> {
@@ -109,7 +109,7 @@ impl Mounts {
 }
 
 /// Makes `dir` absolute, and resolves the symbolic links in the part of the path that exists.
-fn resolved(dir: &Path) -> Option<PathBuf> {
+fn resolve_path(dir: &Path) -> Option<PathBuf> {
     let dir = path::absolute(dir).ok()?;
     dir.ancestors().find_map(|above| Some(above.canonicalize().ok()?.join(dir.strip_prefix(above).ok()?)))
 }

@@ -148,12 +148,12 @@ fn is_change(event: &Event) -> bool {
 /// Formats an event as TAB-separated fields. The fields are always escaped, since this format has no header that could
 /// announce escapes.
 fn line(event: &Event) -> String {
-    let (name, fields) = event.parts();
+    let (name, fields) = event.name_and_fields();
     fields.iter().fold(name.to_owned(), |line, (_, bytes)| format!("{line}\t{}", out::escape(bytes)))
 }
 
 fn print_json(event: &Event, watch: &Watch) {
-    let (name, fields) = event.parts();
+    let (name, fields) = event.name_and_fields();
     let mut object = Map::from_iter([("event".into(), name.into())]);
     for (name, bytes) in fields {
         object.insert(name.into(), String::from_utf8_lossy(bytes).into());

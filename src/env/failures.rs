@@ -18,7 +18,7 @@ pub const DNS_TIMED_OUT: &str = "the name does not resolve in time: a name serve
 
 /// How long a failure stays in the list of unreachable addresses after the last connection attempt. An address that
 /// still has traffic is retried more often than this, so it stays in the list.
-const LISTING_WINDOW: Duration = Duration::from_secs(5);
+const UNREACHABLE_REPORT_WINDOW: Duration = Duration::from_secs(5);
 /// How long a failure is remembered after the last attempt, so that infrequent messages do not log it repeatedly.
 const FAILURE_RETENTION: Duration = Duration::from_secs(120);
 
@@ -84,7 +84,7 @@ impl FailureTable {
     /// Returns the recent failures, ordered by channel and address.
     pub fn list(&mut self, now: Instant) -> Vec<LinkFailure> {
         self.evict_old(now);
-        let recent = self.0.iter().filter(|(_, failure)| now.since(failure.last_attempt) < LISTING_WINDOW);
+        let recent = self.0.iter().filter(|(_, failure)| now.since(failure.last_attempt) < UNREACHABLE_REPORT_WINDOW);
         let listed = recent.map(|((channel, address), failure)| LinkFailure {
             channel: *channel,
             address: address.clone(),
@@ -106,7 +106,7 @@ impl FailureTable {
         let is_covered = self.0.iter().any(|((on, at), other)| {
             *on != channel
                 && host(at) == host(address)
-                && now.since(other.last_attempt) < LISTING_WINDOW
+                && now.since(other.last_attempt) < UNREACHABLE_REPORT_WINDOW
                 && has_logged_cause(other)
         });
         let was_logged = before.is_some_and(has_logged_cause);
@@ -115,7 +115,7 @@ impl FailureTable {
         }
         // Restart the duration after a long gap between two attempts, since the link may have worked in between.
         let first_attempt = before
-            .filter(|before| now.since(before.last_attempt) < LISTING_WINDOW)
+            .filter(|before| now.since(before.last_attempt) < UNREACHABLE_REPORT_WINDOW)
             .map_or(now, |before| before.first_attempt);
         let is_logged = was_logged || !is_covered;
         let failure = FailureRecord {

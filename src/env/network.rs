@@ -67,7 +67,7 @@ pub struct SharedIdentity {
     /// Each outgoing envelope announces this node's count of durable write batches. This range holds the latest batches
     /// that are left out of that count, see [`Self::hide_batch_after`]. While the real count equals `end`, envelopes
     /// announce `start`.
-    hidden_batches: Arc<Mutex<std::ops::Range<u64>>>,
+    unannounced_batches: Arc<Mutex<std::ops::Range<u64>>>,
     /// Whether this node sends a hello that builds below [`matrixkv_base::types::ClusterVersion::OLDEST`] reject.
     locks_out_old_builds: Arc<AtomicBool>,
 }
@@ -97,9 +97,9 @@ impl SharedIdentity {
     /// Returns the count of write batches that envelopes announce, from which peers detect a stale copy of this data
     /// directory. It includes all durable batches, except trailing ones that were hidden with
     /// [`Self::hide_batch_after`].
-    pub fn durable(&self) -> u64 {
+    pub fn announced_batch_count(&self) -> u64 {
         let batches = self.durable_batch_count();
-        let hidden = self.hidden_batches.lock().expect("lock poisoned");
+        let hidden = self.unannounced_batches.lock().expect("lock poisoned");
         if batches == hidden.end { hidden.start } else { batches }
     }
 
@@ -109,8 +109,8 @@ impl SharedIdentity {
     ///
     /// `before` is the count before that commit, and no peer may depend on the batch being durable. As soon as any
     /// other batch is committed, all batches are announced.
-    pub fn hide_batch_after(&self, before: u64) {
-        let mut hidden = self.hidden_batches.lock().expect("lock poisoned");
+    pub fn hide_last_batch_from_peers(&self, before: u64) {
+        let mut hidden = self.unannounced_batches.lock().expect("lock poisoned");
         let start = if before == hidden.end { hidden.start } else { before };
         *hidden = start..before + 1;
     }
@@ -267,13 +267,13 @@ pub struct SentWrites {
     /// The call ids of the most recent writes.
     pub recent: BTreeSet<CallId>,
     /// The highest call id among the older writes, which are not tracked individually.
-    pub evicted_max: CallId,
+    pub highest_evicted_call: CallId,
 }
 
 impl SentWrites {
     /// Returns whether the write `call` may have been sent on the connection.
     pub fn may_contain(&self, call: CallId) -> bool {
-        call <= self.evicted_max || self.recent.contains(&call)
+        call <= self.highest_evicted_call || self.recent.contains(&call)
     }
 }
 
@@ -331,7 +331,7 @@ pub enum NetworkEvent {
         body: Body,
     },
     /// A peer that is shutting down did not accept these requests, so they had no effect.
-    NotAccepted {
+    RequestsNotAccepted {
         /// The call ids of the requests.
         calls: Vec<CallId>,
     },

@@ -36,9 +36,9 @@ pub struct AccessControl {
     is_open_without_users: bool,
     /// Whether the node's configured cluster secret contains the first administrator's token. Prophet will then add
     /// that user, so an empty user list is only temporary.
-    expects_admin: bool,
+    awaits_first_admin: bool,
     /// The cluster's users. `None` until the node has learned them.
-    known: RwLock<Option<Arc<UserIndex>>>,
+    known_users: RwLock<Option<Arc<UserIndex>>>,
     /// The node's status, which explains why the users are not known yet.
     status: Arc<NodeStatus>,
     /// Returns the time since the Unix epoch, against which rotated tokens expire.
@@ -105,8 +105,8 @@ impl AccessControl {
                 || config.client_cert_auth
                 || config.insecure
                 || !config.token_auth,
-            expects_admin,
-            known: RwLock::new(users.map(|users| Arc::new(UserIndex::new(users)))),
+            awaits_first_admin: expects_admin,
+            known_users: RwLock::new(users.map(|users| Arc::new(UserIndex::new(users)))),
             status: Arc::default(),
             clock: Box::new(|| Duration::MAX),
             users_stale: Notify::new(),
@@ -114,7 +114,7 @@ impl AccessControl {
     }
 
     /// Attaches the node's status and its wall clock.
-    pub(crate) fn with_node(
+    pub(crate) fn with_status_and_clock(
         self,
         status: Arc<NodeStatus>,
         clock: impl Fn() -> Duration + Send + Sync + 'static,
@@ -124,33 +124,33 @@ impl AccessControl {
 
     /// Returns why the node has not joined its cluster yet, or `None` once it knows the users.
     pub fn why_not_joined(&self) -> Option<Arc<str>> {
-        self.known().is_none().then(|| self.status.why_not_joined())
+        self.known_users().is_none().then(|| self.status.why_not_joined())
     }
 
     /// Returns the reason for rejecting clients if the node has joined its cluster but the first administrator does not
     /// exist yet.
-    pub(crate) fn missing_admin(&self) -> Option<&'static str> {
-        let is_empty = || self.known().as_ref().is_some_and(|users| users.by_name.is_empty());
-        (self.expects_admin && is_empty()).then_some(NO_FIRST_ADMIN)
+    pub(crate) fn missing_admin_reason(&self) -> Option<&'static str> {
+        let is_empty = || self.known_users().as_ref().is_some_and(|users| users.by_name.is_empty());
+        (self.awaits_first_admin && is_empty()).then_some(NO_FIRST_ADMIN)
     }
 
     /// Returns whether this node knows of at least one user.
     pub(crate) fn has_users(&self) -> bool {
-        self.known().as_ref().is_some_and(|users| !users.by_name.is_empty())
+        self.known_users().as_ref().is_some_and(|users| !users.by_name.is_empty())
     }
 
     /// Replaces the cached users with the cluster's current list.
     pub fn set_users(&self, users: Vec<User>) {
-        *self.known.write().expect("lock poisoned") = Some(Arc::new(UserIndex::new(users)));
+        *self.known_users.write().expect("lock poisoned") = Some(Arc::new(UserIndex::new(users)));
     }
 
     /// Returns all users, or `None` if this node has not received the list yet.
     pub fn users(&self) -> Option<Vec<User>> {
-        Some(self.known().as_ref()?.by_name.values().map(|user| User::clone(user)).collect())
+        Some(self.known_users().as_ref()?.by_name.values().map(|user| User::clone(user)).collect())
     }
 
-    fn known(&self) -> RwLockReadGuard<'_, Option<Arc<UserIndex>>> {
-        self.known.read().expect("lock poisoned")
+    fn known_users(&self) -> RwLockReadGuard<'_, Option<Arc<UserIndex>>> {
+        self.known_users.read().expect("lock poisoned")
     }
 
     /// Authenticates a request by its token. Every caller is anonymous if token authentication is disabled.
@@ -160,9 +160,9 @@ impl AccessControl {
 
     /// Authenticates a request by its token, even if token authentication is disabled on this node.
     pub(crate) fn identify(&self, token: Option<&Token>) -> Caller {
-        let known = self.known();
+        let known = self.known_users();
         let Some(users) = &*known else { return Caller::NotReady(self.status.why_not_joined()) };
-        if users.by_name.is_empty() && self.expects_admin {
+        if users.by_name.is_empty() && self.awaits_first_admin {
             return Caller::NotReady(NO_FIRST_ADMIN.into());
         }
         if users.by_name.is_empty() && self.is_open_without_users {
@@ -263,7 +263,7 @@ impl Caller {
     }
 
     /// Returns the parts of `range` that the caller may read, in ascending order.
-    pub(crate) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
+    pub(crate) fn readable_ranges(&self, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
         Ok(self.user()?.map_or_else(|| vec![range.clone()], |user| user.readable_ranges(&range)))
     }
 

@@ -33,7 +33,7 @@ pub struct Budget {
     /// One permit for each scan or export page whose rows are being read.
     pub pages: Pool,
     /// One permit for each open event stream of the web console.
-    pub consoles: Pool,
+    pub console_streams: Pool,
 }
 
 impl Budget {
@@ -46,7 +46,7 @@ impl Budget {
             pipelines: Pool::new("bytes of pipelines", limits.pipelines_bytes_max()),
             status_responses: Pool::new("bytes of views", bodies / 2),
             pages: Pool::new("pages of scans", (bodies / PAGE_BYTES_MAX as usize).max(1)),
-            consoles: Pool::new("consoles", CONSOLES_MAX),
+            console_streams: Pool::new("consoles", CONSOLES_MAX),
         }
     }
 }

@@ -76,7 +76,7 @@ impl Context {
         // that this node announces. Otherwise each peer would persist the new count, which raises its own, and idle
         // nodes would keep each other writing.
         if address_book == (AddressBook { versions, ..saved }) {
-            self.identity.hide_batch_after(before);
+            self.identity.hide_last_batch_from_peers(before);
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::fmt;
 
 use matrixkv_base::{
     types::{Attempts, ClusterVersion, StoreId},
-    wire::{BusyKey, Refusal, RefusalCause, StaleNumber},
+    wire::{BusyKey, Refusal, RefusalCause, StaleSequenceNumber},
 };
 
 /// Whether a failed request may have taken effect.
@@ -80,13 +80,13 @@ pub struct Error {
     text: Box<str>,
     /// Whether `text` already explains what may have happened. Otherwise `Display` adds a prefix when the outcome is
     /// unknown.
-    explains_outcome: bool,
+    is_outcome_in_message: bool,
 }
 
 impl Error {
     /// Creates an error for a request that did not take effect.
     pub fn new(cause: Cause, text: impl Into<Box<str>>) -> Error {
-        Error { outcome: Outcome::NotDone, cause, text: text.into(), explains_outcome: false }
+        Error { outcome: Outcome::NotDone, cause, text: text.into(), is_outcome_in_message: false }
     }
 
     /// Creates an error for an invalid request.
@@ -101,7 +101,7 @@ impl Error {
 
     /// Creates an error for a request that may have taken effect. `text` must say so, since no prefix is added.
     pub fn unknown(cause: Cause, text: impl Into<Box<str>>) -> Error {
-        Error { outcome: Outcome::Unknown, cause, text: text.into(), explains_outcome: true }
+        Error { outcome: Outcome::Unknown, cause, text: text.into(), is_outcome_in_message: true }
     }
 
     /// Creates an internal error for a reply of the wrong type. `request` names the request, which must have no side
@@ -117,7 +117,7 @@ impl Error {
         let cause = match refusal.cause {
             // The client is at fault, so the message does not mention the store.
             Refused::Invalid => return Error::invalid(refusal.text.as_str()),
-            Refused::StaleNumber(StaleNumber { next }) => {
+            Refused::StaleNumber(StaleSequenceNumber { StaleSequenceNumber: next }) => {
                 return Error::new(Cause::StaleSequenceNumber { next }, refusal.text.as_str());
             }
             Refused::IdempotencyKeyReused => return Error::new(Cause::IdempotencyKeyReused, refusal.to_string()),
@@ -125,10 +125,10 @@ impl Error {
                 Cause::Unavailable
             }
             Refused::Overloaded => Cause::Overloaded,
-            Refused::KeyIsBusy(Some(BusyKey { seconds })) => Cause::IdempotencyLimitReached { seconds },
+            Refused::KeyIsBusy(Some(BusyKey { retry_after_seconds: seconds })) => Cause::IdempotencyLimitReached { seconds },
             Refused::KeyIsBusy(None) | Refused::Locked => Cause::Contended,
             Refused::DiskFull => Cause::DiskFull { store },
-            Refused::Lost => Cause::ValueLost,
+            Refused::ValueLost => Cause::ValueLost,
             Refused::Panicked => Cause::Internal,
         };
         Error::new(cause, format!("{store}: {refusal}"))
@@ -143,7 +143,7 @@ impl Error {
     /// Accounts for the `earlier` attempts of a retried request: the outcome becomes unknown if any of them may have
     /// taken effect.
     #[must_use]
-    pub fn after_attempts(self, earlier: Attempts) -> Error {
+    pub fn with_earlier_attempts(self, earlier: Attempts) -> Error {
         if earlier.may_have_happened() { self.may_have_happened() } else { self }
     }
 
@@ -219,7 +219,7 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_unknown() && !self.explains_outcome {
+        if self.is_unknown() && !self.is_outcome_in_message {
             out.write_str("the outcome is unknown: ")?;
         }
         out.write_str(&self.text)
@@ -246,10 +246,10 @@ mod tests {
     fn a_refusal_after_an_unknown_attempt_is_unknown_and_keeps_its_cause() {
         let full = Error::refused(StoreId(3), &Refusal::disk_full(StoreId(3), 0, 1));
         let mut attempts = Attempts::default();
-        assert!(full.clone().after_attempts(attempts).is_transient());
+        assert!(full.clone().with_earlier_attempts(attempts).is_transient());
         attempts.record(true);
         attempts.record(false);
-        let error = full.clone().after_attempts(attempts).after_attempts(attempts);
+        let error = full.clone().with_earlier_attempts(attempts).with_earlier_attempts(attempts);
         assert_eq!((error.outcome(), error.cause()), (Outcome::Unknown, Cause::DiskFull { store: StoreId(3) }));
         assert_eq!(error.to_string(), format!("the outcome is unknown: {full}"));
         assert!(!error.is(error.cause()) && !error.is_transient());

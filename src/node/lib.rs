@@ -68,7 +68,7 @@ pub mod txn;
 pub mod watch;
 
 #[doc(hidden)]
-pub use corruption::take_back::{TakeBackError, TakenBack, take_back};
+pub use corruption::take_back::{TakeBackError, RestoredQuarantinedFiles, restore_quarantined_files};
 #[doc(hidden)]
 pub use data::data_dir::data_dir_warning;
 pub use data::data_dir::{check_data_dir, is_own_file};
@@ -91,7 +91,7 @@ pub struct NodeOptions {
     /// `--addr`: the address of the HTTP API.
     pub http_address: String,
     /// The newest cluster version that the node supports: [`ClusterVersion::BUILD`], or an older one in a simulation.
-    pub build: ClusterVersion,
+    pub newest_supported_version: ClusterVersion,
 }
 
 /// The reason why a node exited without being told to stop.

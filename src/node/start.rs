@@ -34,7 +34,7 @@ use super::{
     },
     discovery::DiscoveryHandler,
     driver::mailbox::{Mailbox, ProphetMailbox, StoreMailbox},
-    inbound::{dedup::Dedup, dispatch::Dispatcher, fencing::FencingGate, forward::Forwarder, seal::Seal},
+    inbound::{dedup::Dedup, dispatch::Dispatcher, fencing::FencingGate, forward::Forwarder, seal::PeerAdmission},
     join::{
         address_change, forming, peer_list, peers::DialledPeers, prophet::ProphetTask, restore, setup_checks,
         stale_copy,
@@ -110,7 +110,7 @@ async fn run_until_exit(
     let delayed = SignalSender::new();
     let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
     let mut keeper = DataDirKeeper::new(&env, &options.config);
-    let Some(data_dir) = keeper.open(options.build, &stop).await? else { return Ok(()) };
+    let Some(data_dir) = keeper.open(options.newest_supported_version, &stop).await? else { return Ok(()) };
     let mut node = Node::start(env, options, protocols, data_dir, &keeper, closing, fatal).await?;
     let context = node.context.clone();
     let disk_state = node.disk_state.clone();
@@ -171,7 +171,7 @@ impl Node {
         stop: StopSignal,
         fatal: mpsc::Sender<NodeError>,
     ) -> Result<Node, NodeError> {
-        let NodeOptions { mut config, http_address, build } = options;
+        let NodeOptions { mut config, http_address, newest_supported_version: build } = options;
         // A member stays a member until it is explicitly removed. Otherwise shortening `peers` could cost Prophet its
         // quorum.
         config.prophet.prophet_node |= matches!(data_dir.record.membership, Membership::Member(_));
@@ -198,7 +198,7 @@ impl Node {
         let is_forming = data_dir.is_forming;
         if is_forming {
             if config.waits_for_replicas {
-                router.node_status().refuse_reads_too(env.now());
+                router.node_status().extend_write_refusal_to_reads(env.now());
             }
             router.node_status().refuse_writes(forming::NOT_JOINED_REASON);
         }
@@ -206,7 +206,7 @@ impl Node {
         let may_start_sender = SignalSender::new();
         let clock = env.clone();
         let access = AccessControl::new(&config.security, data_dir.known_users());
-        let access = Arc::new(access.with_node(router.node_status().clone(), move || clock.unix_time()));
+        let access = Arc::new(access.with_status_and_clock(router.node_status().clone(), move || clock.unix_time()));
         let metrics = Arc::<Metrics>::default();
         let browsers = port::BrowserGuard::new(&config, Some(access.clone()));
         let services =
@@ -260,15 +260,15 @@ impl Node {
                 client.initial_store_info(data_dir.record.store, data_dir.record.version),
             )?)
         };
-        let seal = Seal {
+        let seal = PeerAdmission {
             trusts_peers: context.config.security.trusts_peers(),
-            node: context.identity.get().node,
+            own_node_token: context.identity.get().node,
             access,
             address_book: address_book.clone(),
             discovered: discovered.clone(),
         };
         let rpc_seal = seal.clone();
-        rpc.call_prophet_locally_while(move || rpc_seal.is_sealed());
+        rpc.call_prophet_locally_while(move || rpc_seal.rejects_other_nodes());
         let env = context.env.clone();
         let limits = context.config.limits.clone();
         let transactions = services.transactions.clone();
@@ -294,7 +294,7 @@ impl Node {
             transactions: transactions.clone(),
             watches,
             consistent_snapshots,
-            cluster_contact,
+            last_contacting_peer: cluster_contact,
             fencing_gate: FencingGate::new(context.clone(), issuers),
             seal,
             dedup: Dedup::default(),
@@ -399,18 +399,18 @@ async fn run_startup_checks(
     context: Arc<Context>,
     data_dir: SharedDataDir,
     peers: DialledPeers,
-    moved: Option<address_change::PendingMove>,
+    moved: Option<address_change::PendingAddressChange>,
     discovered: watch::Receiver<DiscoveredMembers>,
     may_start: SignalSender,
 ) -> Result<(), NodeError> {
     let prepared = async {
         if let Some(moved) = moved {
-            moved.decide(&context, &data_dir).await?;
+            moved.decide_dialable_nodes(&context, &data_dir).await?;
         }
-        if context.network.allowed().is_set() {
+        if context.network.allow_list().is_set() {
             context.spawn("keep the allow-list", address_change::maintain_allow_list(context.clone(), discovered));
         }
-        restore::wait(&context).await
+        restore::wait_for_pending_restore(&context).await
     };
     if let Err(error) = prepared.await {
         // Dropping `may_start` would raise the signal, and so let the store start before the node has exited.

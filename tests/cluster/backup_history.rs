@@ -92,7 +92,7 @@ fn log_revision(node: &Node, rows: &RowKeys, revision: i64, [in_part, in_row]: [
     let after = revision - 1;
     let commits = after as u64;
     let part = LogRow { after, last: revision, events: events(in_part), ..LogRow::default() };
-    set_row(node, &rows.part(after, commits, 0), &part.encode_to_vec());
+    set_row(node, &rows.staged_part_key(after, commits, 0), &part.encode_to_vec());
     let row = LogRow { after, last: revision, events: events(in_row), parts: vec![PartBounds::default()], commits };
     set_row(node, &rows.log(revision), &row.encode_to_vec());
 }
@@ -107,7 +107,7 @@ fn a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot() {
     let rows = RowKeys::for_keyspace("");
     let apply_until = |applied, keys: [&'static str; 2]| {
         for key in keys {
-            set_row(&old, &rows.current(key.as_bytes()), &current_value(&created(key, applied)));
+            set_row(&old, &rows.current_value_key(key.as_bytes()), &current_value(&created(key, applied)));
         }
         set_row(&old, &rows.head(), &Head { revision: 3, applied, commits: 3, ..Head::default() }.encode_to_vec());
     };
@@ -125,7 +125,7 @@ fn a_backup_keeps_the_log_behind_the_mark_of_its_own_snapshot() {
         within("the backup has its snapshot", || backup.join("unfinished").exists() || copying.is_finished());
         apply_until(3, ["c", "d"]);
     });
-    assert_eq!(history_in_backup(&backup, &rows), [rows.log(3), rows.part(2, 2, 0)]);
+    assert_eq!(history_in_backup(&backup, &rows), [rows.log(3), rows.staged_part_key(2, 2, 0)]);
 
     let new = single(&folder, "");
     done(&new, &["restore", path]);

@@ -160,7 +160,7 @@ impl Torn<'_> {
     }
 
     fn current(&self, revision: i64, key: &str) -> &Self {
-        self.set(self.rows.current(key.as_bytes()), &rows::current_value(&event(revision, key).kv.unwrap()))
+        self.set(self.rows.current_value_key(key.as_bytes()), &rows::current_value(&event(revision, key).kv.unwrap()))
     }
 
     fn log(&self, revision: i64, key: &str) -> &Self {
@@ -175,7 +175,7 @@ impl Torn<'_> {
 
     fn part(&self, revision: i64, key: &str) -> &Self {
         let part = LogRow { events: vec![event(revision, key)], ..LogRow::default() };
-        self.set(self.rows.part(revision - 1, 0, 0), &part.encode_to_vec())
+        self.set(self.rows.staged_part_key(revision - 1, 0, 0), &part.encode_to_vec())
     }
 
     fn split_log(&self, revision: i64) -> &Self {
@@ -284,7 +284,7 @@ fn a_keyspace_on_five_nodes_comes_back_from_snapshots_of_two_moments() {
     // No shard begins at the head itself, so its shard begins behind the last row that the log can have.
     let head = rows.log(i64::MAX);
     let shards =
-        [(rows.attachment(0, b""), old), (rows.current(b"m"), new), (head, old), (rows.applier(), &nodes[2..])];
+        [(rows.attachment(0, b""), old), (rows.current_value_key(b"m"), new), (head, old), (rows.applier(), &nodes[2..])];
     shards.iter().for_each(|(start, _)| split(&nodes[0], start));
     shards.iter().for_each(|(start, nodes)| place(start, nodes));
     put(&nodes[0], "d", b"last", 0);

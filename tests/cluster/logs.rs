@@ -3,7 +3,7 @@
 
 use std::{fs, io::Write};
 
-use matrixkv_base::planted::CAN_PLANT;
+use matrixkv_base::planted::CAN_PLANT_BUGS;
 
 use crate::{
     skipped::skipped,
@@ -49,7 +49,7 @@ fn a_blocked_log_does_not_stop_the_node() {
 /// Seen to fail when a panic ends its task alone.
 #[test]
 fn a_task_that_panics_ends_the_node() {
-    if !CAN_PLANT {
+    if !CAN_PLANT_BUGS {
         return skipped("this build cannot plant bugs");
     }
     let folder = Folder::new();
@@ -66,7 +66,7 @@ fn a_task_that_panics_ends_the_node() {
 /// The shard has one replica. If that were quarantined, no read would be answered after the scan.
 #[test]
 fn a_read_that_panics_is_refused_and_its_replica_serves_on() {
-    if !CAN_PLANT {
+    if !CAN_PLANT_BUGS {
         return skipped("this build cannot plant bugs");
     }
     let folder = Folder::new();

@@ -21,7 +21,7 @@ use crate::{
 const OPT_IN: &str = "etcd-rows: true\r\n";
 
 fn secret_key() -> Vec<u8> {
-    RowKeys::for_keyspace("").current(b"secret").into()
+    RowKeys::for_keyspace("").current_value_key(b"secret").into()
 }
 
 fn transact(node: &Node, head: &str, mut step: Value) -> Answer {

@@ -15,7 +15,7 @@ use matrixkv::{
         DataDirStatus, Event, FileFault, PeerResponse, UnquarantineEvidence,
     },
     env::ReadFault,
-    planted::{Bug, CAN_PLANT, plant},
+    planted::{Bug, CAN_PLANT_BUGS, plant},
     types::{DataDirVersion, Incarnation, Instant, StoreId},
     wire::DiskReport,
 };
@@ -92,7 +92,7 @@ impl Node {
     fn after(mut self, event: Event) -> Node {
         // A step may be late by any time, so a backoff rules no order out.
         self.now = self.now + BACKOFF_MAX + Duration::from_secs(1);
-        self.verified = if let Event::Verified(Ok(stores)) = &event { Some(stores.clone()) } else { None };
+        self.verified = if let Event::StoresVerified(Ok(stores)) = &event { Some(stores.clone()) } else { None };
         let local = DataDirStatus {
             is_abandoned: self.is_given_up,
             has_peers: true,
@@ -109,7 +109,7 @@ impl Node {
             Action::Idle => Next::Idle,
             Action::WaitPollInterval | Action::Sleep(_) => Next::Wait,
             Action::Recheck { .. } => Next::Recheck,
-            Action::Survey => Next::Survey,
+            Action::SurveyCluster => Next::Survey,
             Action::Verify => Next::Verify,
             Action::SaveMarker(mark) => Next::SaveMark(mark),
             Action::ClearMarker(_) => Next::Unmark,
@@ -222,7 +222,7 @@ impl Cluster {
             Next::Open => return Cluster::open(node),
             Next::Recheck => return vec![node.clone().after(Event::Rechecked(node.fault()))],
             Next::Survey => return vec![node.after(Event::Surveyed(self.survey(own)))],
-            Next::Verify => return vec![node.after(Event::Verified(self.verify()))],
+            Next::Verify => return vec![node.after(Event::StoresVerified(self.verify()))],
             Next::SaveMark(mark) => node.mark = Some(mark),
             Next::Unmark => node.mark = None,
             Next::GiveUp => {
@@ -250,7 +250,7 @@ impl Cluster {
     fn open(node: Node) -> Vec<Node> {
         let mut results = Vec::new();
         if node.files != Files::BadHeader {
-            results.push(node.clone().after(Event::Opened(node.mark.clone())));
+            results.push(node.clone().after(Event::EnginesOpened(node.mark.clone())));
         }
         if matches!(node.files, Files::BadHeader | Files::Unreadable) {
             let (fault, mut node) = (node.fault().unwrap(), node);
@@ -367,7 +367,7 @@ fn files_are_taken_back_only_on_evidence() {
         }
         for (inquiry, why) in [
             (UnquarantineEvidence::default(), "none can be asked"),
-            (UnquarantineEvidence { is_gone: true, ..with(PeerResponse::Stopped) }, "was given up"),
+            (UnquarantineEvidence { is_store_lost_or_removed: true, ..with(PeerResponse::Stopped) }, "was given up"),
             (
                 UnquarantineEvidence { successor: Some("store-9".into()), ..with(PeerResponse::Stopped) },
                 "store-9 has taken the place",
@@ -384,7 +384,7 @@ fn files_are_taken_back_only_on_evidence() {
 
 #[test]
 fn the_enumeration_finds_the_reversals_of_the_rules() {
-    if !CAN_PLANT {
+    if !CAN_PLANT_BUGS {
         return;
     }
     for bug in [Bug::QuarantineWithoutSafetyCheck, Bug::TreatReadErrorAsCorruption, Bug::RemoveFilesAfterRecovery] {

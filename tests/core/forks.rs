@@ -30,7 +30,7 @@ impl Cluster {
     fn open(disks: Vec<Engine>, incarnation: u64, kept: u64) -> Cluster {
         let config = GroupConfig {
             compact_threshold: kept,
-            keep_replicated: kept,
+            replicated_entries_to_keep: kept,
             broadcasts_commit: true,
             ..GroupConfig::new(&Config::default())
         };
@@ -121,7 +121,7 @@ fn the_newest_snapshot_finds_its_fork_and_answers_no_read() {
             cluster.heartbeat();
             let _ = cluster.groups[2].read(1, true);
             cluster.settle();
-            let forked: Vec<_> = cluster.groups.iter().map(|group| group.fork().is_some()).collect();
+            let forked: Vec<_> = cluster.groups.iter().map(|group| group.log_divergence().is_some()).collect();
             assert_eq!(forked, [false, false, true], "after {elections} elections, keeping {kept} entries");
             assert_eq!((cluster.answered_reads, cluster.groups[2].last_log_position()), (0, log_end));
         }
@@ -138,7 +138,7 @@ fn late_appends_show_no_fork() {
             cluster.deliver(message);
             cluster.settle();
         }
-        assert!(cluster.groups.iter().all(|group| group.fork().is_none()));
+        assert!(cluster.groups.iter().all(|group| group.log_divergence().is_none()));
         cluster.groups[2].read(1, true).unwrap();
         cluster.settle();
         assert_eq!(cluster.answered_reads, 1);

@@ -27,7 +27,7 @@ fn answer(leaderless: Vec<Shard>) -> (StoreInfo, PollResponse) {
         led_shards: vec![],
         leaderless,
         quarantined: vec![],
-        neighbours: vec![],
+        neighbour_reachability: vec![],
         available: None,
     };
     let checkup = HealthReport {
@@ -69,7 +69,7 @@ fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
         };
         let (mut life, local) =
             (DataDirLifecycle::default(), DataDirStatus { has_quarantined_files: true, ..DataDirStatus::default() });
-        for event in [Event::Done, Event::Opened(None), Event::Done, Event::Done] {
+        for event in [Event::Done, Event::EnginesOpened(None), Event::Done, Event::Done] {
             life.step(Instant::default(), event, &local);
         }
         life.step(Instant::default(), Event::Surveyed(survey), &local)

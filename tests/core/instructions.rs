@@ -12,7 +12,7 @@ use matrixkv::{
     types::{
         ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId,
     },
-    wire::{DataReply, DataRequest, Found, Op, OpResult, ReadDetail, StoreHeartbeatResponse, Written},
+    wire::{DataReply, DataRequest, FoundValue, Op, OpResult, ReadDetail, StoreHeartbeatResponse, Written},
 };
 
 const SHARD: ShardId = ShardId(7);
@@ -77,11 +77,11 @@ impl Cluster {
             node.inbox.push(Input::StoreHeartbeatResponse(StoreHeartbeatResponse {
                 stores: vec![],
                 members: vec![],
-                create,
+                shards_to_create: create,
                 recover: vec![],
                 lost_quorum_shards: vec![],
                 version: ClusterVersion::BUILD,
-                data_dir_version: ClusterVersion::BUILD,
+                target_data_dir_version: ClusterVersion::BUILD,
                 settings,
             }));
         }
@@ -107,8 +107,8 @@ impl Cluster {
             for send in node.turn() {
                 match send {
                     Send::Raft { to, message, .. } => self.0[to.0 as usize - 1].inbox.push(Input::Raft(message)),
-                    Send::Confirm { to, confirmations } => {
-                        self.0[to.0 as usize - 1].inbox.push(Input::Confirm { store, confirmations });
+                    Send::LeadershipConfirmations { to, confirmations } => {
+                        self.0[to.0 as usize - 1].inbox.push(Input::LeadershipConfirmations { store, confirmations });
                     }
                     Send::Reply { ticket, reply } => assert_eq!(replies.insert(ticket, reply), None, "{ticket:?}"),
                     // Heartbeats to Prophet and to other stores.
@@ -134,7 +134,7 @@ fn operation(client: u8, rng: &mut Rng, rows: &mut BTreeMap<Bytes, Bytes>) -> (O
             (Op::delete(key), OpResult::Written(Written::DONE))
         }
         12..=14 => {
-            let found = rows.get(&key).map(|value| Found { value: value.clone(), version: 0, millis_left: None });
+            let found = rows.get(&key).map(|value| FoundValue { value: value.clone(), version: 0, millis_left: None });
             (Op::get(key), OpResult::Found(found, ReadDetail::Value))
         }
         _ => {

@@ -1,12 +1,12 @@
 //! Tests that plant their own bug.
 
-use matrixkv::planted::{Bug, CAN_PLANT, plant};
+use matrixkv::planted::{Bug, CAN_PLANT_BUGS, plant};
 use matrixkv_story::bugs::{Finder, finders};
 
 /// Runs `test`, which must pass, and once more with `bug`, which must make it fail.
 pub fn fails_only_with(bug: Bug, test: fn()) {
     test();
-    if CAN_PLANT {
+    if CAN_PLANT_BUGS {
         plant(Some(bug));
         let result = std::panic::catch_unwind(test);
         plant(None);

@@ -2,10 +2,10 @@
 
 use matrixkv::{
     config::Config,
-    restore::{NodeRestoreState, RestoreWait, WaitOutcome},
+    restore::{NodeRestoreState, RestoreWait, RestoreWaitOutcome},
     types::{Epoch, Incarnation, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Role, Shard, ShardId, StoreId, User},
     wire::{
-        ClusterKnowledge, MemberInfo, Policy, RestoreLoss, RestorePlan, RestoreQueryReply, RestoreReport, StoreInfo,
+        ClusterKnowledge, MemberInfo, ClusterPolicy, RestoreLoss, RestorePlan, RestoreQueryReply, RestoreReport, StoreInfo,
         StoreState,
     },
 };
@@ -64,7 +64,7 @@ fn agree(nodes: &mut [NodeRestoreState]) -> Option<RestorePlan> {
     for at in (0..nodes.len()).cycle().take(4 * nodes.len()) {
         let Some(question) = nodes[at].wait.as_ref().map(RestoreWait::request) else { continue };
         let answers = (1..).zip(&mut *nodes).map(|(id, node)| node.respond(StoreId(id), question.clone())).collect();
-        if let Some(WaitOutcome::Participate(plan)) = wait(&mut nodes[at]).step(answers) {
+        if let Some(RestoreWaitOutcome::Participate(plan)) = wait(&mut nodes[at]).step(answers) {
             nodes[at].record.plan = Some(*plan);
             nodes[at].wait = None;
         }
@@ -87,7 +87,7 @@ fn keys_that_moved_between_the_snapshots_wait_for_an_administrator() {
     let mut nodes = nodes([vec![shard(1, range("", "m"), 2, &[1, 2, 3])], vec![], vec![]]);
     assert_eq!(agree(&mut nodes), None);
     let losses =
-        [RestoreLoss { range: range("", "m"), is_empty: false }, RestoreLoss { range: range("m", ""), is_empty: true }];
+        [RestoreLoss { range: range("", "m"), is_entirely_lost: false }, RestoreLoss { range: range("m", ""), is_entirely_lost: true }];
     assert_eq!(wait(&mut nodes[0]).losses(), losses);
     wait(&mut nodes[0]).confirm(&[], true).unwrap();
     assert_eq!(agree(&mut nodes).unwrap().losses, losses);
@@ -107,7 +107,7 @@ fn only_a_missing_store_can_be_given_up() {
 
     wait(&mut nodes[0]).confirm(&["node3".into()], false).unwrap();
     let rival = agree(&mut self::nodes([whole(), whole(), whole()])).unwrap();
-    assert_eq!(wait(&mut nodes[0]).step(vec![RestoreQueryReply::Decided(StoreId(3), Box::new(rival))]), None);
+    assert_eq!(wait(&mut nodes[0]).step(vec![RestoreQueryReply::PlanDecided(StoreId(3), Box::new(rival))]), None);
     let plan = agree(&mut nodes).unwrap();
     assert_eq!((plan.survivor.node, plan.knowledge.stores[2].state), (NodeToken(2), StoreState::Lost));
 }
@@ -122,9 +122,9 @@ fn a_snapshot_that_is_put_back_again_has_missed_the_restore() {
         "a new store proves nothing"
     );
     for answer in
-        [RestoreQueryReply::Decided(StoreId(1), Box::new(plan)), RestoreQueryReply::NameAlreadyUsed(StoreId(1))]
+        [RestoreQueryReply::PlanDecided(StoreId(1), Box::new(plan)), RestoreQueryReply::NameAlreadyUsed(StoreId(1))]
     {
-        assert_eq!(wait(&mut again).step(vec![answer]), Some(WaitOutcome::Missed));
+        assert_eq!(wait(&mut again).step(vec![answer]), Some(RestoreWaitOutcome::ClusterRestoredWithoutThisNode));
     }
 }
 
@@ -132,7 +132,7 @@ fn a_snapshot_that_is_put_back_again_has_missed_the_restore() {
 #[test]
 fn a_node_with_outdated_users_gives_no_store_up() {
     let users = vec![User::new("root".into(), [1; 32], Role::Admin, Vec::new())];
-    let policy = Some(Policy { stamp: 9, users, settings: Config::default().cluster, draining: Vec::new() });
+    let policy = Some(ClusterPolicy { stamp: 9, users, settings: Config::default().cluster, draining: Vec::new() });
     let knowledge = ClusterKnowledge { policy, ..ClusterKnowledge::default() };
     let newer = RestoreReport { store: store(2, Incarnation(2)), knowledge, ..RestoreReport::default() };
     let mut older = node(1, 2, whole());

@@ -7,7 +7,7 @@ use matrixkv::{
     store::Input,
     types::{CallId, Epoch, Incarnation, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
     wire::{
-        Body, DataRequest, Op, PinnedViewId, RaftMessage, Removal, Request, SnapshotChunk, SnapshotId,
+        Body, DataRequest, Op, PinnedViewId, RaftMessage, RemovalNotice, Request, SnapshotChunk, SnapshotId,
         StoreHeartbeatResponse, encode,
     },
 };
@@ -133,7 +133,7 @@ proptest! {
 fn a_removal_of_an_impossible_replica_ends_no_store() {
     let mut cluster = cluster(&["stores 1", "shard 1", "damage 1 row", "restart 1"]);
     for replica in [ReplicaId::NONE, ReplicaId(u64::MAX)] {
-        let removal = Removal { shard: ShardId(7), replica, epoch: Epoch { conf_ver: 9, version: 9 } };
+        let removal = RemovalNotice { shard: ShardId(7), replica, epoch: Epoch { conf_ver: 9, version: 9 } };
         if Body::Removed(removal).is_valid() {
             cluster.input(1, Input::RemovedByPeer(removal));
         }
@@ -153,11 +153,11 @@ fn create(cluster: &mut Cluster, shards: &[(u64, KeyRange)]) {
     let orders = StoreHeartbeatResponse {
         stores,
         members,
-        create,
+        shards_to_create: create,
         recover,
         lost_quorum_shards,
         version,
-        data_dir_version,
+        target_data_dir_version: data_dir_version,
         settings,
     };
     cluster.input(1, Input::StoreHeartbeatResponse(orders));

@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use matrixkv::planted::{Bug, CAN_PLANT, plant};
+use matrixkv::planted::{Bug, CAN_PLANT_BUGS, plant};
 use matrixkv_story::{
     bugs::{Finder, finders},
     story,
@@ -60,7 +60,7 @@ fn compare(name: &str) {
 /// These bugs show only in rare combinations of faults, which a story forces.
 #[test]
 fn planted_bugs_change_their_stories() {
-    if !CAN_PLANT {
+    if !CAN_PLANT_BUGS {
         return skipped::skipped("this build cannot plant bugs");
     }
     let is_missed = |(bug, finder): &(Bug, Finder)| {

@@ -41,7 +41,7 @@ pub fn simulate<T>(setup: Setup, test: impl AsyncFnOnce(&Cluster) -> T) -> Resul
         let failure = cluster.world.state().oracle.failures.first().cloned();
         failure.map_or(Ok(output), Err)
     };
-    let (outcome, broken) = invariant::checked(|_| {}, || runtime.block_on(run));
+    let (outcome, broken) = invariant::run_with_invariant_checks(|_| {}, || runtime.block_on(run));
     broken.into_iter().next().map_or(outcome, Err)
 }
 

@@ -108,11 +108,11 @@ impl Host for Node {
         Some(self.world.state().recoveries)
     }
 
-    fn is_reserved(&self) -> Pending<'_, bool> {
+    fn is_key_range_reserved(&self) -> Pending<'_, bool> {
         async { Ok(true) }.boxed()
     }
 
-    fn reserve_range(&self) -> Pending<'_, ()> {
+    fn reserve_etcd_key_range(&self) -> Pending<'_, ()> {
         async { Ok(()) }.boxed()
     }
 
@@ -120,7 +120,7 @@ impl Host for Node {
         Vec::new()
     }
 
-    fn identity(&self) -> (u64, u64) {
+    fn cluster_and_node_id(&self) -> (u64, u64) {
         (1, self.place as u64 + 1)
     }
 
@@ -202,7 +202,7 @@ impl Node {
             let state = &mut *self.world.state();
             let shard = state.rows.shard_of(&range.start);
             let replica = state.nodes[self.place].replicas.get_mut(&(shard.start, shard.end));
-            replica.filter(|replica| replica.confirmed > recency.required).map(|replica| {
+            replica.filter(|replica| replica.confirmed > recency.last_read_required_after).map(|replica| {
                 if state.rng.chance(0.2) {
                     replica.moment = state.rng.between(replica.moment, state.rows.now());
                 }
@@ -252,7 +252,7 @@ impl Node {
             detail: ScanDetail::Values,
             rows_max: usize::MAX,
             bytes_max: usize::MAX,
-            queue: ScanQueue::Node,
+            queue: ScanQueue::Background,
         };
         let StaleRead { rows: (rows, _), as_of } = self.pages(scan, recency).await?;
         Ok(StaleRead { rows, as_of })
@@ -325,7 +325,7 @@ async fn execute(world: Arc<World>, program: Program, space: SpacePolicy) -> Res
     }
     let state = &mut *world.state();
     state.locks.retain(|key| !locked.contains(key));
-    if state.is_disk_full && space == SpacePolicy::Free && !program.only_removes() {
+    if state.is_disk_full && space == SpacePolicy::OutsideReserve && !program.only_removes() {
         return Err(Cause::NoSpace.into());
     }
     let (ran, changed) = state.rows.run(&program);

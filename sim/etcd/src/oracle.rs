@@ -62,13 +62,13 @@ impl Oracle {
                 let id = i64::from_be_bytes(*key.last_chunk().expect("the key ends with the id"));
                 self.ended.insert(id, now);
                 self.judge_lease(id);
-            } else if let Some(key) = key.strip_prefix(&rows.current(&[])[..]) {
+            } else if let Some(key) = key.strip_prefix(&rows.current_value_key(&[])[..]) {
                 suspects.push(Bytes::copy_from_slice(key));
             }
         }
         for key in suspects {
             let Some((revision, contents)) = self.keys.get(&key).and_then(|changes| changes.last()) else { continue };
-            if *revision <= self.mark && stored.get(&rows.current(&key)) != contents.as_ref().map(current_value) {
+            if *revision <= self.mark && stored.get(&rows.current_value_key(&key)) != contents.as_ref().map(current_value) {
                 self.fail(format!("the row of {key:?} lacks revision {revision}, and the mark is {}", self.mark));
             }
         }
@@ -79,7 +79,7 @@ impl Oracle {
             self.fail(format!("a commit follows revision {}, and the last one is {}", row.after, self.revision()));
         }
         self.revision = Some(row.last);
-        let part = |number| stored.get(&rows::RowKeys::for_keyspace("").part(row.after, row.commits, number));
+        let part = |number| stored.get(&rows::RowKeys::for_keyspace("").staged_part_key(row.after, row.commits, number));
         let parts = (0..row.parts.len()).filter_map(part).map(|part| LogRow::decode(part).expect("a part"));
         for event in parts.flat_map(|part| part.events).chain(row.events.clone()) {
             let kv = event.kv.expect("an event has a key");

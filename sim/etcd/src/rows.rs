@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use matrixkv_base::{
     types::KeyRange,
-    wire::{Found, Program, ProgramResult, ScanDetail, Slot},
+    wire::{FoundValue, Program, ProgramResult, ScanDetail, KeyEvaluationState},
 };
 use matrixkv_etcd::RowPage;
 
@@ -94,8 +94,8 @@ impl Rows {
     /// Runs a transaction, and also gives the keys that it has changed.
     pub fn run(&mut self, program: &Program) -> (ProgramResult, Vec<Bytes>) {
         let slot = |(key, _): (Bytes, _)| {
-            let found = self.get(&key).map(|value| Found { value, version: 0, millis_left: None });
-            Slot { key, found, next_version: 0, change: None }
+            let found = self.get(&key).map(|value| FoundValue { value, version: 0, millis_left: None });
+            KeyEvaluationState { key, found, next_version: 0, change: None }
         };
         let mut slots = Vec::from_iter(program.keys().into_iter().map(slot));
         let ran = program.evaluate(&mut slots, u64::from(u32::MAX)).expect("the layer's programs are valid");

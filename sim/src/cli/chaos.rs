@@ -239,7 +239,7 @@ impl Chaos {
         // They share one host, and `peers` tells nodes apart by their hosts.
         knobs.has_peers = false;
         let bug = self.bug.as_deref().map(super::bug).transpose()?.or(planned);
-        if bug.is_some() && !matrixkv::planted::CAN_PLANT {
+        if bug.is_some() && !matrixkv::planted::CAN_PLANT_BUGS {
             return Err("bugs are planted only in a build with --features planted".into());
         }
         let program = self.server.clone().map_or_else(chaos::server, Ok)?;

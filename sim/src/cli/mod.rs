@@ -228,7 +228,7 @@ pub fn main() -> ExitCode {
 }
 
 fn suggest_release_build() {
-    let features = if matrixkv::planted::CAN_PLANT { " --features planted" } else { "" };
+    let features = if matrixkv::planted::CAN_PLANT_BUGS { " --features planted" } else { "" };
     let words: Vec<_> = std::env::args_os().skip(1).map(|word| shell_word(&word.to_string_lossy())).collect();
     eprintln!(
         "note: `cargo sim` builds quickly, but is slow for many runs. A release build runs several times as fast:"
@@ -307,8 +307,8 @@ fn twice(compare: Compare) -> Result<bool, String> {
 }
 
 fn bug(name: &str) -> Result<matrixkv::planted::Bug, String> {
-    use matrixkv::planted::{Bug, CAN_PLANT};
-    if !CAN_PLANT {
+    use matrixkv::planted::{Bug, CAN_PLANT_BUGS};
+    if !CAN_PLANT_BUGS {
         let how = "cargo run --release -p matrixkv-sim --features planted -- mutants";
         return Err(format!("this build carries no planted bugs; build one that does:\n  {how}"));
     }

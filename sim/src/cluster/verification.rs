@@ -81,7 +81,7 @@ pub fn damaged_value(world: &World) -> Option<(usize, String)> {
     world.nodes_in(State::Up).into_iter().filter(|node| world.is_store(*node)).find_map(|node| {
         let copy = SimDisk::new(0, 0, Trace::new());
         copy.put_back(&world.disk(node).image());
-        Some((node, matrixkv::probe::muted(|| sums::damaged_value(&copy))?))
+        Some((node, matrixkv::probe::without_counting_probes(|| sums::damaged_value(&copy))?))
     })
 }
 

@@ -68,7 +68,7 @@ pub(crate) async fn next_inner_probe() -> NodeId {
 
 /// Routes and commands are left out, since faults at any time meet them.
 fn inner_probes() -> Vec<Probe> {
-    let (mut probes, requests) = (probe::all_probes(), BTreeSet::from_iter(probe::request_probes()));
+    let (mut probes, requests) = (probe::all_probes(), BTreeSet::from_iter(probe::route_and_command_probes()));
     probes.retain(|probe| !requests.contains(probe));
     probes
 }

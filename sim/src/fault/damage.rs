@@ -295,7 +295,7 @@ fn write(shard: ShardId, what: Broken, batch: &mut Batch) -> Result<(), EngineEr
         (Broken::Entry, Some((key, _))) => batch.put(Table::Log, key, RUBBISH.into()),
         (Broken::Contradiction, _) => {
             // raft-rs never goes back behind what is truncated.
-            let row = ApplyState { applied: row.truncated - 1, ..row };
+            let row = ApplyState { applied: row.truncated_index - 1, ..row };
             batch.put(Table::Group, group_key(shard), encode(&row).into());
         }
         (Broken::Field, _) => {

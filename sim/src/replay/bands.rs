@@ -72,7 +72,7 @@ pub fn led(recording: &Recording, end: u64) -> Vec<Led> {
                 close(&mut leading, now, &|led| led.3 == shard.0 && led.4 < *term);
                 leading.entry(shard.0).or_insert(Led(now, end, *node, shard.0, *term, replica.0));
             }
-            TraceEvent::SteppedDown { replica, .. } | TraceEvent::Destroyed { replica, .. } => {
+            TraceEvent::SteppedDown { replica, .. } | TraceEvent::ReplicaDestroyed { replica, .. } => {
                 close(&mut leading, now, &|led| led.5 == replica.0)
             }
             _ => {}

@@ -109,7 +109,7 @@ fn describe(envelope: &Envelope) -> Described {
         Body::SnapshotChunk(chunk) => ("snapshot chunk", chunk.head.shard.0, text),
         Body::ChunkAck(ack) => ("snapshot chunk", ack.shard.0, text),
         Body::Removed(removal) => ("removal", removal.shard.0, text),
-        Body::Alive { .. } | Body::AliveAt { .. } | Body::Fullness(_) | Body::RequestAddresses | Body::Addresses(_) => {
+        Body::StoreAlive { .. } | Body::AliveWithWallClock { .. } | Body::Fullness(_) | Body::RequestAddresses | Body::Addresses(_) => {
             ("store alive", 0, text)
         }
         Body::Request { request: Request::Data(_), .. } | Body::Response { response: Response::Data(_), .. } => {
@@ -158,7 +158,7 @@ pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Happening> {
             fact,
             TraceEvent::Disk(DiskEvent::Committed { .. })
                 | TraceEvent::PendingWork { .. }
-                | TraceEvent::VersionUsed { .. }
+                | TraceEvent::ClusterVersionRequired { .. }
         )
     };
     let shown = recording.facts.iter().filter(|(_, _, fact)| !is_routine(fact));
@@ -175,29 +175,29 @@ pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Happening> {
 
 fn kind(fact: &TraceEvent) -> (&'static str, u64) {
     match fact {
-        TraceEvent::Opened { shard, .. } => ("opened", shard.0),
-        TraceEvent::Voting { shard, .. } | TraceEvent::Voted { shard, .. } => ("voted", shard.0),
+        TraceEvent::ReplicaOpened { shard, .. } => ("opened", shard.0),
+        TraceEvent::VoteAboutToPersist { shard, .. } | TraceEvent::Voted { shard, .. } => ("voted", shard.0),
         TraceEvent::TransferringLeader { shard, .. } => ("hands over", shard.0),
         TraceEvent::BecameLeader { shard, .. } => ("leads", shard.0),
         TraceEvent::SteppedDown { shard, .. } => ("gives up", shard.0),
         TraceEvent::Quiesced { shard, .. } => ("quiet", shard.0),
-        TraceEvent::Applied { shard, .. } => ("applied", shard.0),
+        TraceEvent::EntryApplied { shard, .. } => ("applied", shard.0),
         TraceEvent::InstallingSnapshot { shard, .. }
         | TraceEvent::SnapshotInstalled { shard, .. }
         | TraceEvent::ChunkStaged { shard, .. } => ("snapshot", shard.0),
         TraceEvent::DescriptorChanged { shard, .. } => ("membership", shard.id.0),
         TraceEvent::SplitProposed { shard } => ("split", shard.0),
         TraceEvent::Split { left, .. } => ("split", left.id.0),
-        TraceEvent::Frozen { shard, .. } | TraceEvent::Merged { left: shard, .. } => ("merge", shard.id.0),
-        TraceEvent::Merging { shard, .. } => ("merge", shard.0),
+        TraceEvent::ShardFrozen { shard, .. } | TraceEvent::Merged { left: shard, .. } => ("merge", shard.id.0),
+        TraceEvent::ShardMerging { shard, .. } => ("merge", shard.0),
         TraceEvent::RangeDeleted { shard, .. } => ("applied", shard.0),
-        TraceEvent::Destroyed { shard, .. } => ("destroyed", shard.0),
+        TraceEvent::ReplicaDestroyed { shard, .. } => ("destroyed", shard.0),
         TraceEvent::Quarantined { shard, .. } => ("quarantined", shard.0),
         TraceEvent::StaleMessage { shard, .. } => ("stale-message", shard.0),
         TraceEvent::StoreDownProposed { .. } | TraceEvent::OperatorEnded { .. } | TraceEvent::Decision(..) => {
             ("decision", 0)
         }
-        TraceEvent::VersionUsed { .. } => ("version", 0),
+        TraceEvent::ClusterVersionRequired { .. } => ("version", 0),
         TraceEvent::PendingWork { .. } => ("under way", 0),
         TraceEvent::Disk(_) => ("disk", 0),
         TraceEvent::LogPersisted { shard, .. }
@@ -210,7 +210,7 @@ fn kind(fact: &TraceEvent) -> (&'static str, u64) {
         TraceEvent::FencingPersisted { .. } => ("folders", 0),
         TraceEvent::UsersSent { .. }
         | TraceEvent::UsersApplied { .. }
-        | TraceEvent::PolicyDecided { .. }
+        | TraceEvent::AdminCommandAcknowledged { .. }
         | TraceEvent::PolicyPersisted { .. } => ("users", 0),
     }
 }

@@ -145,7 +145,7 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
     let began = Instant::now();
     planted::plant(options.bug);
     threshold::set_overrides(options.knobs.thresholds.clone());
-    probe::listen();
+    probe::start_counting_hits();
     let record = Record::default();
     // A planted bug is to show that its own check can fail, so assertions must not end its run before that.
     let live_record = options.bug.is_none().then(|| record.clone());
@@ -154,7 +154,7 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
             record.violation(Invariant::Assertion, record.observer.reporter().last_seen(), message.to_owned());
         }
     };
-    let (outcome, assertions) = matrixkv::invariant::checked(report, || {
+    let (outcome, assertions) = matrixkv::invariant::run_with_invariant_checks(report, || {
         watchdog.watch(|| panic::catch(|| simulate(&options, course, &record, &trace)))
     });
     let end = match outcome {

@@ -144,7 +144,7 @@ impl Victim {
         }
         // A start with less memory has to move the deferred rows into the tree.
         let segments = if self.random.chance(0.15) { 0 } else { self.random.between(2, 32) as usize };
-        self.sizes.deferred_bytes = (segments * self.sizes.segment_bytes).max(256);
+        self.sizes.sorted_run_bytes_max = (segments * self.sizes.segment_bytes).max(256);
         self.sizes.cache_bytes = if self.random.chance(0.3) { 32 << 10 } else { EngineOptions::default().cache_bytes };
         // Often through a compaction, which is a good place to die in.
         let engine = if self.random.chance(0.4) {
@@ -256,7 +256,7 @@ impl Victim {
             }
             let (mut flagged, mut next) = (BTreeSet::new(), Some(start.clone()));
             while let Some(from) = next {
-                let found = view.flagged_keys(&from, &end, 1 + first as usize % 7)?;
+                let found = view.keys_with_metadata(&from, &end, 1 + first as usize % 7)?;
                 flagged.extend(found.keys);
                 next = found.next_key;
             }
@@ -280,7 +280,7 @@ impl Victim {
         if self.may_raise && self.random.chance(0.05) {
             engine.upgrade_format(&disk, &path())?;
         }
-        if engine.must_index() && self.random.chance(0.5) {
+        if engine.is_index_incomplete() && self.random.chance(0.5) {
             engine.build_index_step()?;
         }
         if shrinking.is_none_or(|last| last.is_done()) {
@@ -311,7 +311,7 @@ impl Victim {
                 const LOCK: &[u8] = b"lock";
                 if row.starts_with(LOCK) {
                     *row = row.slice(LOCK.len()..);
-                    batch.put_or_restore(&key, row.clone());
+                    batch.put_or_revert_header(&key, row.clone());
                 } else {
                     *row = [LOCK, row].concat().into();
                     let put = if key[7].is_multiple_of(2) { Batch::put_header } else { Batch::put_long_lived_header };

@@ -8,11 +8,11 @@ fn words_of(what: StaleMessage) -> &'static str {
     match what {
         StaleMessage::OutdatedRoute => "requests for old ranges",
         StaleMessage::Duplicate => "requests that came twice",
-        StaleMessage::Late => "requests that waited too long",
-        StaleMessage::OutdatedOrder => "void orders",
+        StaleMessage::SenderTimedOut => "requests that waited too long",
+        StaleMessage::OutdatedOperatorStep => "void orders",
         StaleMessage::Removed => "messages of removed replicas",
-        StaleMessage::Destroyed => "messages for destroyed replicas",
-        StaleMessage::Early => "messages for missing replicas",
+        StaleMessage::ForDestroyedReplica => "messages for destroyed replicas",
+        StaleMessage::ReplicaNotCreatedYet => "messages for missing replicas",
     }
 }
 

@@ -72,7 +72,7 @@ impl World {
     pub(crate) fn options(&self, node: usize) -> NodeOptions {
         let (config, http_address) = (self.config(node), self.http_address(node));
         let slot = &self.nodes()[node];
-        let mut options = NodeOptions { config, http_address, build: slot.build(self.knobs()) };
+        let mut options = NodeOptions { config, http_address, newest_supported_version: slot.build(self.knobs()) };
         slot.edits.iter().for_each(|edit| edit(&mut options));
         options
     }

@@ -82,7 +82,7 @@ impl World {
         self.recording(node, NodeState::Up);
         let (incarnation, stop) = self.nodes()[node].incarnation();
         let options = self.options(node);
-        self.intend(|intents| intents.builds.insert(node, options.build));
+        self.intend(|intents| intents.builds.insert(node, options.newest_supported_version));
         let outcome = matrixkv::run(self.server_env(node), options, stop).await;
         self.end_incarnation(node, incarnation, outcome);
         // Its remaining tasks end too, from outside.

@@ -13,7 +13,7 @@ use matrixkv::{
         StoreId,
     },
     wire::{
-        DataReply, DataRequest, Edit, Op, OpResult, OrphanedKeysServed, RangeOp, Refusal, RefusalCause, Removal,
+        DataReply, DataRequest, Edit, Op, OpResult, OrphanedKeysServedElsewhere, RangeOp, Refusal, RefusalCause, RemovalNotice,
         ScanDetail, StoreHeartbeatResponse, Ttl, Write,
     },
 };
@@ -31,7 +31,7 @@ fn sizes() -> EngineOptions {
     EngineOptions {
         cache_bytes: 512 << 10,
         segment_bytes: 256 << 10,
-        deferred_bytes: 512 << 10,
+        sorted_run_bytes_max: 512 << 10,
         ..EngineOptions::default()
     }
 }
@@ -94,11 +94,11 @@ impl Node {
         node.settle([Input::StoreHeartbeatResponse(StoreHeartbeatResponse {
             stores: vec![],
             members: vec![],
-            create: if incarnation == 1 { vec![shard] } else { vec![] },
+            shards_to_create: if incarnation == 1 { vec![shard] } else { vec![] },
             recover: vec![],
             lost_quorum_shards: vec![],
             version: ClusterVersion::BUILD,
-            data_dir_version: ClusterVersion::BUILD,
+            target_data_dir_version: ClusterVersion::BUILD,
             settings: Box::new(Config::default().cluster),
         })]);
         node
@@ -261,8 +261,8 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
     node.judge("a split", 5, |node| drop(node.ask([Op::Split { key: "b".into(), pins_boundary: false }])));
     assert_eq!(node.store.find_stats_mismatches(&node.engine.view()).unwrap(), []);
     node.judge("the removal of a replica", 5, |node| {
-        node.settle([Input::RemovedByProphet(Removal { shard: SHARD, replica: ReplicaId(1), epoch: Epoch::MERGED })]);
-        node.settle([Input::OrphansServed(vec![OrphanedKeysServed { replica: ReplicaId(1), range: KeyRange::all() }])]);
+        node.settle([Input::RemovedByProphet(RemovalNotice { shard: SHARD, replica: ReplicaId(1), epoch: Epoch::MERGED })]);
+        node.settle([Input::OrphanedKeysServed(vec![OrphanedKeysServedElsewhere { replica: ReplicaId(1), range: KeyRange::all() }])]);
     });
     assert!(node.rows() < KEYS as usize / 10);
 }
@@ -281,7 +281,7 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     let node = node.restart();
     let without_index = node.cost.pages;
     node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
-    while node.engine.must_index() {
+    while node.engine.is_index_incomplete() {
         node.engine.build_index_step().unwrap();
     }
     let mut node = node.restart();
@@ -301,7 +301,7 @@ fn an_election_does_not_wait_for_the_long_values_of_rows_with_write_ids() {
     let mut node = Node::start(store_disk(), 1);
     let put = |number| {
         let write = Write::plain(key(number), Edit::Put(vec![0; 16 << 10].into()));
-        Op::Write(Write { ttl: Ttl::Millis(600_000), ..write }.once(b"id"))
+        Op::Write(Write { ttl: Ttl::Millis(600_000), ..write }.with_deduplication_id(b"id"))
     };
     for first in (0..ROWS).step_by(20) {
         node.ask((first..first + 20).map(put));
@@ -327,11 +327,11 @@ fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
         node.engine.close_segment().unwrap();
         while node.engine.flush().unwrap() {}
         node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
-        let put = |number| Op::Write(Write::plain(key(number), Edit::Put(vec![0; 1000].into())).once(b"id"));
+        let put = |number| Op::Write(Write::plain(key(number), Edit::Put(vec![0; 1000].into())).with_deduplication_id(b"id"));
         for first in (0..ROWS).step_by(500) {
             node.ask((first..first + 500).map(put));
         }
-        while has_index && node.engine.must_index() {
+        while has_index && node.engine.is_index_incomplete() {
             node.engine.build_index_step().unwrap();
         }
         let mut node = node.restart();
@@ -351,7 +351,7 @@ fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {
     let mut refused = 0;
     for number in KEYS..KEYS + 10 * Config::default().raft.election_timeout_ticks as u64 {
         let request = DataRequest::new(SHARD, Epoch::FIRST, Duration::from_secs(5), Op::get(key(number)));
-        let request = DataRequest { is_local: true, ..request };
+        let request = DataRequest { is_local_read: true, ..request };
         let replies = node.settle([Input::Request { ticket: Ticket(0), arrived: node.now, request }, Input::Tick]);
         match &replies[&Ticket(0)] {
             DataReply::Done(OpResult::Found(None, _)) => {}
@@ -411,8 +411,8 @@ fn a_cold_scan_and_a_cold_flush_wait_for_few_of_their_reads() {
 
 #[test]
 fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
-    let small = EngineOptions { segment_bytes: 64 << 10, deferred_bytes: 128 << 10, ..sizes() };
-    let large = EngineOptions { deferred_bytes: 32 * small.segment_bytes, ..small };
+    let small = EngineOptions { segment_bytes: 64 << 10, sorted_run_bytes_max: 128 << 10, ..sizes() };
+    let large = EngineOptions { sorted_run_bytes_max: 32 * small.segment_bytes, ..small };
     let [(_, with_little), (disk, with_much)] = [small, large].map(|sizes| {
         let ((disk, engine), mut rng) = (filled_engine(&sizes), Rng::new(1));
         overwrite(&engine, &disk, some_keys(KEYS / 2, &mut rng));
@@ -437,7 +437,7 @@ fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
 /// The view keeps its runs, so the flushes beside it defer fewer rows.
 #[test]
 fn a_view_that_is_held_takes_its_part_of_the_memory_for_deferred_rows() {
-    let sizes = EngineOptions { segment_bytes: 64 << 10, deferred_bytes: 1 << 20, ..sizes() };
+    let sizes = EngineOptions { segment_bytes: 64 << 10, sorted_run_bytes_max: 1 << 20, ..sizes() };
     let ((disk, engine), mut rng) = (filled_engine(&sizes), Rng::new(1));
     let mut written = || {
         overwrite(&engine, &disk, some_keys(KEYS / 3, &mut rng));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineOptions, LiveBytes, Reclaimer, Table, row_hash, rows_scanned},
     env::Disk,
-    shard::rebuild_with_header,
+    shard::rebuild_row_with_header,
     store::Input,
     threshold,
     types::{KeyRange, Order, Rng},
@@ -119,7 +119,7 @@ fn flushes_grow_with_the_file_while_the_disk_has_ample_space() {
 }
 
 fn with_id(key: Bytes, edit: Edit, id: u64) -> Op {
-    Op::Write(Write::plain(key, edit).once(&id.to_be_bytes()))
+    Op::Write(Write::plain(key, edit).with_deduplication_id(&id.to_be_bytes()))
 }
 
 fn scan(node: &mut Node, range: KeyRange, order: Order, rows_max: u32) -> Vec<Bytes> {
@@ -190,7 +190,7 @@ fn a_new_ttl_writes_no_long_value_and_other_replicas_can_still_repair_it() {
     // One replica has the value under its first head, and one has got it in a snapshot under the present one.
     let view = node.engine.view();
     for row in [first, view.get(Table::Data, &key(1)).unwrap().unwrap()] {
-        assert_eq!(rebuild_with_header(&view, &key(1), row_hash(&key(1), &row), &row[..10]).unwrap(), Some(row));
+        assert_eq!(rebuild_row_with_header(&view, &key(1), row_hash(&key(1), &row), &row[..10]).unwrap(), Some(row));
     }
     node.ask([RangeOp::Delete(KeyRange::all()).into()]);
     node.settle([Input::Tick]);

@@ -13,7 +13,7 @@ const FRAME_OVERHEAD_BYTES: u64 = MB;
 pub(super) type InvalidSetting = (&'static str, String, String);
 
 /// A port that this node listens on: its bind address and its advertised address, each with its configuration key.
-struct Service<'a> {
+struct ListenPort<'a> {
     bind_key: &'static str,
     bind: &'a str,
     advertise_key: &'static str,
@@ -29,7 +29,7 @@ impl Config {
             check_dir_data,
             check_raft,
             |config: &Config| config.cluster.check(),
-            check_frames,
+            check_proposals_fit_frame,
             check_split_keys,
             check_prophet,
             check_services,
@@ -84,7 +84,7 @@ impl Config {
     }
 
     /// Returns the ports that this node listens on.
-    fn services(&self) -> Vec<Service<'_>> {
+    fn services(&self) -> Vec<ListenPort<'_>> {
         let mut services = vec![
             service("addr-raft", &self.addr_raft, "addr-advertise-raft", &self.addr_advertise_raft),
             service("addr-client", &self.addr_client, "addr-advertise-client", &self.addr_advertise_client),
@@ -131,7 +131,7 @@ impl Config {
         addresses.filter_map(|address| Some(split_address(bare_address(address))?.0))
     }
 
-    fn prophet_services(&self) -> [Service<'_>; 3] {
+    fn prophet_services(&self) -> [ListenPort<'_>; 3] {
         let prophet = &self.prophet;
         let etcd = &prophet.embed_etcd;
         [
@@ -152,8 +152,8 @@ impl Config {
     }
 }
 
-fn service<'a>(bind_key: &'static str, bind: &'a str, advertise_key: &'static str, advertise: &'a str) -> Service<'a> {
-    Service { bind_key, bind, advertise_key, advertise }
+fn service<'a>(bind_key: &'static str, bind: &'a str, advertise_key: &'static str, advertise: &'a str) -> ListenPort<'a> {
+    ListenPort { bind_key, bind, advertise_key, advertise }
 }
 
 fn check_hosts(config: &Config) -> Result<(), InvalidSetting> {
@@ -221,7 +221,7 @@ impl ClusterSettings {
 }
 
 /// Checks that every valid proposal fits into a network frame. A larger one could never reach a follower.
-fn check_frames(config: &Config) -> Result<(), InvalidSetting> {
+fn check_proposals_fit_frame(config: &Config) -> Result<(), InvalidSetting> {
     let frame = config.limits.frame_bytes_max;
     let payload_max = frame.saturating_sub(FRAME_OVERHEAD_BYTES);
     let sizes = [
@@ -293,7 +293,7 @@ fn check_services(config: &Config) -> Result<(), InvalidSetting> {
     Ok(())
 }
 
-fn check_dialable(service: &Service<'_>) -> Result<(), InvalidSetting> {
+fn check_dialable(service: &ListenPort<'_>) -> Result<(), InvalidSetting> {
     match split_address(bare_address(service.advertise)) {
         Some((host, _)) if is_wildcard(host) => {
             let valid = format!("an address that others can dial; {host} can only be bound");
@@ -304,7 +304,7 @@ fn check_dialable(service: &Service<'_>) -> Result<(), InvalidSetting> {
 }
 
 /// Checks that two ports of this node share neither a bind address nor an advertised address.
-fn check_distinct_addresses(earlier: &Service<'_>, later: &Service<'_>) -> Result<(), InvalidSetting> {
+fn check_distinct_addresses(earlier: &ListenPort<'_>, later: &ListenPort<'_>) -> Result<(), InvalidSetting> {
     let used_by_message = |by: &str| format!("an address of its own; {by} has this one");
     if addresses_conflict(bare_address(earlier.bind), bare_address(later.bind)) {
         return Err((later.bind_key, quoted(later.bind), used_by_message(earlier.bind_key)));

@@ -69,10 +69,10 @@ macro_rules! configuration {
 pub(super) use configuration;
 
 /// A function that looks up the value of a key by its path.
-pub(super) type Values<'a> = &'a dyn Fn(&str) -> Option<Setting>;
+pub(super) type SettingLookup<'a> = &'a dyn Fn(&str) -> Option<Setting>;
 
 /// Returns the value of the key at `path` as a field value, or the type's default if the key has no value.
-pub(super) fn field<T: FromSetting + Default>(values: Values, path: &str) -> T {
+pub(super) fn field<T: FromSetting + Default>(values: SettingLookup, path: &str) -> T {
     values(path).map(T::from_setting).unwrap_or_default()
 }
 

@@ -122,7 +122,7 @@ impl Warning {
 
 impl ConfigError {
     /// Appends the `warnings` that are likely mistakes to this error, since a misspelled variable may have caused it.
-    pub(super) fn with_mistakes(mut self, warnings: &[Warning]) -> ConfigError {
+    pub(super) fn with_related_warnings(mut self, warnings: &[Warning]) -> ConfigError {
         if let Self::Value { valid, .. } = &mut self {
             valid.extend(warnings.iter().filter(|warning| warning.is_mistake()).map(|warning| format!("\n{warning}")));
         }
@@ -136,14 +136,14 @@ pub struct OverruledSetting {
     /// The setting's name.
     pub key: &'static str,
     /// The value in this node's file.
-    pub ours: String,
+    pub local_value: String,
     /// The cluster's value.
     pub theirs: String,
 }
 
 impl fmt::Display for OverruledSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let OverruledSetting { key, ours, theirs } = self;
+        let OverruledSetting { key, local_value: ours, theirs } = self;
         // A shell would remove the quotes.
         let quote = if ours.contains('"') { "'" } else { "" };
         write!(

@@ -49,7 +49,7 @@ pub(super) fn machine_hostname() -> String {
 }
 
 /// Returns whether the node's role, Prophet member or plain store, is set directly instead of through `peers`.
-pub(super) fn has_role(settings: &Settings) -> bool {
+pub(super) fn has_explicit_role(settings: &Settings) -> bool {
     settings.is_set("prophet.prophet-node") || settings.is_set("prophet.external-etcd")
 }
 
@@ -57,7 +57,7 @@ pub(super) fn has_role(settings: &Settings) -> bool {
 /// a cluster only if it is explicitly configured as a Prophet member.
 fn has_cluster_keys(settings: &Settings) -> bool {
     let mut keys = PORTS.iter().flat_map(|(bound, advertised, ..)| [*bound, *advertised]);
-    has_role(settings) || settings.is_set("prophet.embed-etcd.join") || keys.any(|key| settings.is_set(key))
+    has_explicit_role(settings) || settings.is_set("prophet.embed-etcd.join") || keys.any(|key| settings.is_set(key))
 }
 
 /// Adds the keys that derive from `host` and `peers` to `settings`. A file that sets addresses or a role, but neither
@@ -72,7 +72,7 @@ pub(super) fn derive_keys(settings: &mut Settings, mut start: StartContext) {
     normalize(settings);
     let peers = settings.list("peers");
     let is_host_explicit = settings.is_set("host");
-    if !is_host_explicit && peers.is_empty() && (!start.has_no_config_file || has_role(settings)) {
+    if !is_host_explicit && peers.is_empty() && (!start.has_no_config_file || has_explicit_role(settings)) {
         return;
     }
     let host = find_host(settings, &peers);
@@ -143,7 +143,7 @@ fn find_host(settings: &mut Settings, peers: &[String]) -> String {
 
 fn derive_role(settings: &mut Settings, host: &str, peers: &[String]) {
     if peers.is_empty() {
-        if !has_role(settings) {
+        if !has_explicit_role(settings) {
             settings.set_if_absent(
                 "prophet.prophet-node",
                 Setting::Flag(true),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::declare::{Values, configuration, field};
+use super::declare::{SettingLookup, configuration, field};
 use super::kind::Kind;
 use super::units::{GB, KB, MB, TB, bare_address};
 

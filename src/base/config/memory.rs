@@ -11,10 +11,10 @@ const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 /// The minimum size of the page cache in bytes, since redb needs some memory to work.
 const CACHE_MIN: u64 = 4 << 20;
 /// A cap on the page cache for simulations. In production only the memory limit applies.
-const CACHE_MAX: Threshold<u64> = threshold!("page-cache-bytes", u64::MAX);
+const PAGE_CACHE_BYTES_MAX: Threshold<u64> = threshold!("page-cache-bytes", u64::MAX);
 /// The maximum size of the [deferred rows](Limits::deferred_bytes) (flushed rows that are not in redb's B-tree yet), as
 /// a multiple of the WAL segment size. Limited because a node has to read all of them at startup.
-const DEFERRED_SEGMENTS_MAX: usize = 32;
+const DEFERRED_ROWS_SEGMENTS_MAX: usize = 32;
 /// The size in bytes below which a small `disk-reserve` does not shrink a WAL segment.
 const SEGMENT_MIN: u64 = 1 << 20;
 /// The maximum number of raft snapshots that a store sends concurrently, regardless of memory. Each pins a read view of
@@ -63,7 +63,7 @@ impl Limits {
 
     /// Returns the size in bytes of the page caches of `store.redb` and of the copy that a compaction writes.
     pub fn cache_bytes(&self) -> usize {
-        usize::try_from((self.memory() / 4).max(CACHE_MIN).min(CACHE_MAX.get())).unwrap_or(usize::MAX)
+        usize::try_from((self.memory() / 4).max(CACHE_MIN).min(PAGE_CACHE_BYTES_MAX.get())).unwrap_or(usize::MAX)
     }
 
     /// Returns the size in bytes of one WAL segment of `store.redb`. At most two segments are in memory.
@@ -76,8 +76,8 @@ impl Limits {
 
     /// Returns the budget in bytes for deferred rows. These are flushed rows that wait in memory until enough
     /// neighbours have accumulated to make a page of `store.redb` worth writing.
-    pub fn deferred_bytes(&self) -> usize {
-        usize::try_from(self.memory() / 8).unwrap_or(usize::MAX).min(DEFERRED_SEGMENTS_MAX * self.segment_bytes())
+    pub fn deferred_rows_bytes_max(&self) -> usize {
+        usize::try_from(self.memory() / 8).unwrap_or(usize::MAX).min(DEFERRED_ROWS_SEGMENTS_MAX * self.segment_bytes())
     }
 
     /// Returns the maximum number of raft snapshots that a store sends concurrently. Further snapshots wait until raft
@@ -85,7 +85,7 @@ impl Limits {
     ///
     /// Each snapshot pins a read view of the engine, which keeps up to two WAL segments of rows in memory. Exports also
     /// pin a read view, and are limited to half the returned number.
-    pub fn snapshots_max(&self) -> usize {
+    pub fn outgoing_snapshots_max(&self) -> usize {
         let segments = 2 * self.segment_bytes() as u64;
         usize::try_from(self.memory() / 4 / segments.max(1)).unwrap_or(usize::MAX).clamp(1, SNAPSHOTS_MAX)
     }

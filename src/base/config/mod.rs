@@ -76,7 +76,7 @@ impl Config {
             {
                 file.clone_from(source);
             }
-            return Err(error.with_mistakes(&warnings));
+            return Err(error.with_related_warnings(&warnings));
         }
         warnings.extend(config.ignored_key_warnings(file));
         Ok((config, warnings))

@@ -82,7 +82,7 @@ pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings,
     host::normalize(&mut file_settings);
     // A file that sets the node's role but neither `host` nor `peers` fully describes a node. If a variable or flag
     // adds `host` or `peers`, it changes the name, addresses and peers that the file left at their defaults.
-    let is_complete = host::has_role(&file_settings) && !file_settings.is_set("host") && !file_settings.is_set("peers");
+    let is_complete = host::has_explicit_role(&file_settings) && !file_settings.is_set("host") && !file_settings.is_set("peers");
     let mut warnings = Vec::new();
     for key in IDENTITY_KEYS {
         let Some(source) = overriding_source(file, settings, key) else { continue };

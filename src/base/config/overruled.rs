@@ -15,13 +15,13 @@ impl Config {
 
     /// Returns the settings in this node's configuration that are ignored because they differ from the cluster's
     /// `settings`.
-    pub fn overruled(&self, settings: &ClusterSettings) -> Vec<OverruledSetting> {
+    pub fn overruled_settings(&self, settings: &ClusterSettings) -> Vec<OverruledSetting> {
         let pairs = self.cluster.values().into_iter().zip(settings.values());
         let differing =
             pairs.filter(|((key, ours), (_, theirs))| self.cluster_keys.contains(key.path) && ours != theirs);
         let overruled = differing.map(|((key, ours), (_, theirs))| OverruledSetting {
             key: key.name(),
-            ours: key.kind.write(&ours),
+            local_value: key.kind.write(&ours),
             theirs: key.kind.write(&theirs),
         });
         overruled.collect()
@@ -38,7 +38,7 @@ mod tests {
         let mut config = Config::parse(text, "cube.toml").unwrap().0;
         let settings = ClusterSettings { leader_limit: 1, shard_capacity: 2048, ..Config::default().cluster };
         let output =
-            |config: &Config| config.overruled(&settings).iter().map(OverruledSetting::to_string).collect::<Vec<_>>();
+            |config: &Config| config.overruled_settings(&settings).iter().map(OverruledSetting::to_string).collect::<Vec<_>>();
         let [one] = &output(&config)[..] else { panic!("{:?}", output(&config)) };
         for part in ["max-replicas = 1", "the cluster has 3", "matrixkv ctl config set max-replicas 1"] {
             assert!(one.contains(part), "{one}");

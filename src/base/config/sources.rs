@@ -16,7 +16,7 @@ use super::{
 /// The configuration file that is read if none is specified.
 const DEFAULT_FILE: &str = "./cube.toml";
 /// The configuration file that the container image falls back to.
-const IMAGE_FILE: &str = "/etc/cube.toml";
+const CONTAINER_CONFIG_FILE: &str = "/etc/cube.toml";
 
 /// The sources of a node's configuration.
 #[derive(Clone, Debug, Default)]
@@ -57,7 +57,7 @@ impl Sources {
     /// Reads and merges all sources, and validates the resulting configuration.
     pub fn load(&self) -> Result<LoadedConfig, ConfigError> {
         let is_in_image = self.variables.get(IN_IMAGE).is_some_and(|value| value == "true");
-        let default_files = [DEFAULT_FILE].into_iter().chain(is_in_image.then_some(IMAGE_FILE)).map(PathBuf::from);
+        let default_files = [DEFAULT_FILE].into_iter().chain(is_in_image.then_some(CONTAINER_CONFIG_FILE)).map(PathBuf::from);
         // A dangling symlink counts as present, since the user clearly meant that file to be read.
         let file = self.file.clone().or_else(|| default_files.into_iter().find(|path| path.symlink_metadata().is_ok()));
         let name = file.as_ref().map_or_else(|| "the configuration".into(), |path| path.display().to_string());
@@ -66,7 +66,7 @@ impl Sources {
         let file_settings = settings.clone();
         self.apply(&mut settings, &mut warnings)?;
         let has_node_keys = ["host", "peers", "dir-data"].iter().any(|key| settings.is_set(key));
-        if file.is_none() && !is_in_image && !has_node_keys && !host::has_role(&settings) {
+        if file.is_none() && !is_in_image && !has_node_keys && !host::has_explicit_role(&settings) {
             return Err(ConfigError::Missing { file: DEFAULT_FILE.into() });
         }
         let has_warning_free_config_file = warnings.is_empty() && KEYS.iter().any(|key| file_settings.is_set(key.path));
@@ -76,7 +76,7 @@ impl Sources {
         warnings.extend(config.expand_paths(&name));
         warnings.extend(overrides::hidden_data_dir_warnings(&name, &file_settings, &self.variables, start, &settings));
         warnings.extend(overrides::changed_identity_warnings(&name, file_settings, &settings));
-        if self.file.is_none() && file.as_deref() == Some(IMAGE_FILE.as_ref()) {
+        if self.file.is_none() && file.as_deref() == Some(CONTAINER_CONFIG_FILE.as_ref()) {
             // Bind all interfaces: published ports are forwarded to the container's address, and a file cannot set
             // `--addr`.
             config.http_address.get_or_insert_with(|| format!("{}:8080", host::ALL_INTERFACES));

@@ -9,11 +9,11 @@ use super::{
 const PREFIX: &str = "MATRIXKV_";
 
 /// The short name of the variable for `dir-data`.
-const DATA: &str = "MATRIXKV_DATA";
+const DATA_DIR_VARIABLE: &str = "MATRIXKV_DATA";
 /// The short name of the variable for `security.secret-path`, which `ctl` reads too.
 const SECRET: &str = "MATRIXKV_SECRET";
 /// The short variable names, each with the key that it sets.
-pub(super) const SHORT_NAMES: [(&str, &str); 2] = [(DATA, "dir-data"), (SECRET, "security.secret-path")];
+pub(super) const SHORT_NAMES: [(&str, &str); 2] = [(DATA_DIR_VARIABLE, "dir-data"), (SECRET, "security.secret-path")];
 
 /// The variable that the container image sets, so that a node without a file uses the image's volume and serves on its
 /// published ports.
@@ -50,7 +50,7 @@ const NON_CONFIG_VARIABLES: [&str; 23] = [
 /// Returns the names of all variables that affect a node's configuration. A program that spawns nodes removes them from
 /// the environment.
 pub fn variables() -> impl Iterator<Item = String> {
-    KEYS.iter().map(KeyInfo::variable).chain([DATA, SECRET, IN_IMAGE].map(String::from))
+    KEYS.iter().map(KeyInfo::variable).chain([DATA_DIR_VARIABLE, SECRET, IN_IMAGE].map(String::from))
 }
 
 /// Returns the key that the variable `name` sets, if any.
@@ -65,7 +65,7 @@ pub(super) fn key_of(name: &str) -> Option<&'static KeyInfo> {
 /// most unknown ones only cause a warning. The value may be a secret, and is never displayed.
 pub(super) fn check_unknown(name: &str, value: &str) -> Result<Option<Warning>, ConfigError> {
     let Some(rest) = name.strip_prefix(PREFIX) else { return Ok(None) };
-    if NON_CONFIG_VARIABLES.contains(&rest) || is_service_link(rest, value) {
+    if NON_CONFIG_VARIABLES.contains(&rest) || is_kubernetes_service_variable(rest, value) {
         return Ok(None);
     }
     match suggest_security_variable(name, rest) {
@@ -109,7 +109,7 @@ fn warning(name: &str, rest: &str) -> Warning {
 }
 
 /// Returns whether the variable is one that Kubernetes injects for a service whose name begins with `matrixkv`.
-fn is_service_link(rest: &str, value: &str) -> bool {
+fn is_kubernetes_service_variable(rest: &str, value: &str) -> bool {
     let words: Vec<_> = rest.split('_').collect();
     let is_link = |pair: &[&str]| match pair {
         ["SERVICE", "HOST" | "PORT"] => true,

@@ -24,7 +24,7 @@ pub enum ReadFault {
 /// Marks an error as [`ReadFault::Unreadable`], for which there is no [`io::ErrorKind`].
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Unreadable(String);
+struct UnreadableError(String);
 
 /// The error for a block that should hold data but contains only zeros, including its checksum. A scrub that verifies
 /// all block checksums cannot detect this corruption, because the block looks as if it was never written.
@@ -44,7 +44,7 @@ impl ReadFault {
     pub fn from_error(error: &io::Error) -> Option<ReadFault> {
         match error.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Some(ReadFault::WrongBytes),
-            _ => error.get_ref()?.is::<Unreadable>().then_some(ReadFault::Unreadable),
+            _ => error.get_ref()?.is::<UnreadableError>().then_some(ReadFault::Unreadable),
         }
     }
 
@@ -54,7 +54,7 @@ impl ReadFault {
             ReadFault::WrongBytes => {
                 io::Error::new(io::ErrorKind::InvalidData, format!("{message}: {CORRUPTION_SUFFIX}"))
             }
-            ReadFault::Unreadable => io::Error::other(Unreadable(message)),
+            ReadFault::Unreadable => io::Error::other(UnreadableError(message)),
         }
     }
 }

@@ -29,7 +29,7 @@ pub use self::{bugs::Bug, switch::*};
 pub struct PlantError(pub String);
 
 /// Whether this build can plant bugs.
-pub const CAN_PLANT: bool = cfg!(feature = "planted");
+pub const CAN_PLANT_BUGS: bool = cfg!(feature = "planted");
 
 /// Runs deliberately wrong code if the given bug is planted. See [the module](mod@crate::planted) for the syntax.
 #[cfg(feature = "planted")]

@@ -54,10 +54,10 @@ pub fn plant_from_environment() -> Result<(), PlantError> {
 /// Returns whether `bug` is planted on this thread or for the whole process.
 #[inline]
 pub fn is_planted(bug: Bug) -> bool {
-    IS_ANY_PLANTED.load(Ordering::Relaxed) && is_planted_here(bug)
+    IS_ANY_PLANTED.load(Ordering::Relaxed) && is_planted_in_thread_or_process(bug)
 }
 
-fn is_planted_here(bug: Bug) -> bool {
+fn is_planted_in_thread_or_process(bug: Bug) -> bool {
     PLANTED.get() == Some(bug) || PROCESS_BUG.get() == Some(&bug)
 }
 

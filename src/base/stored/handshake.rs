@@ -48,8 +48,8 @@ impl HandshakeMessage {
                 _ if is_stray(call) => HandshakeMessage::Misdirected,
                 _ => HandshakeMessage::Challenge { version, is_awaited: call.0 < CHALLENGE_BIT },
             },
-            Body::Response { call, response: Response::GivenUp } if is_stray(call) => HandshakeMessage::Misdirected,
-            Body::Response { response: Response::GivenUp, .. } => HandshakeMessage::StoreRemoved,
+            Body::Response { call, response: Response::RequesterDeclaredLost } if is_stray(call) => HandshakeMessage::Misdirected,
+            Body::Response { response: Response::RequesterDeclaredLost, .. } => HandshakeMessage::StoreRemoved,
             _ => return None,
         })
     }

@@ -23,7 +23,7 @@ const TOPICS: [(HealthNote, &str); 12] = [
     (HealthNote::SuspectConfig, "a sound configuration"),
     (HealthNote::Standalone, "other machines"),
     (HealthNote::ConsoleAddress, "its console"),
-    (HealthNote::IgnoresStores, "folders of its own history"),
+    (HealthNote::IgnoresOtherStores, "folders of its own history"),
     (HealthNote::RestorePending, "a decided restore"),
 ];
 

@@ -9,7 +9,7 @@ impl ReleasedEncoding for OperatorInfo {
     type Form = (ShardId, String, Vec<String>, u32, String, String, u64);
 
     fn to_form(&self, fields_follow: bool) -> Self::Form {
-        let OperatorInfo { shard, kind, mut steps, done, reason, outcome, age_ms, .. } = self.clone();
+        let OperatorInfo { shard, kind, mut steps, completed_steps: done, reason, outcome, age_ms, .. } = self.clone();
         if fields_follow {
             steps.push(FIELDS_FOLLOW.into());
         }
@@ -18,7 +18,7 @@ impl ReleasedEncoding for OperatorInfo {
 
     fn from_form((shard, kind, mut steps, done, reason, outcome, age_ms): Self::Form) -> Option<(Self, bool)> {
         let fields_follow = steps.pop_if(|last| last == FIELDS_FOLLOW).is_some();
-        let operator = OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms, ..OperatorInfo::blank() };
+        let operator = OperatorInfo { shard, kind, steps, completed_steps: done, reason, outcome, age_ms, ..OperatorInfo::blank() };
         Some((operator, fields_follow))
     }
 }

@@ -42,7 +42,7 @@ impl ReleasedEncoding for Refusal {
             Cause::Panicked => Form::Panicked(text),
             Cause::KeyIsBusy(None) => Form::KeyIsBusy(text),
             Cause::Locked => Form::Locked,
-            Cause::Lost => Form::Lost(text),
+            Cause::ValueLost => Form::Lost(text),
             cause => Form::Any(cause, text, false),
         }
     }
@@ -58,7 +58,7 @@ impl ReleasedEncoding for Refusal {
             Form::Panicked(text) => Refusal::new(Cause::Panicked, text),
             Form::KeyIsBusy(text) => Refusal::new(Cause::KeyIsBusy(None), text),
             Form::Locked => Cause::Locked.into(),
-            Form::Lost(text) => Refusal::new(Cause::Lost, text),
+            Form::Lost(text) => Refusal::new(Cause::ValueLost, text),
             Form::Any(cause, text, fields_follow) => return Some((Refusal::new(cause, text), fields_follow)),
         };
         Some((refusal, false))

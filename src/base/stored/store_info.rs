@@ -57,7 +57,7 @@ impl ReleasedEncoding for StoreInfo {
         let etcd_url = match &self.etcd_port {
             EtcdPort::Unknown => None,
             EtcdPort::Closed => Some(String::new()),
-            EtcdPort::At(url) => Some(url.clone()),
+            EtcdPort::ServedAt(url) => Some(url.clone()),
         };
         let reserved = [
             (HOLDS_UPGRADE_LABEL, self.held_build.map(|version| version.0.to_string())),
@@ -97,7 +97,7 @@ impl ReleasedEncoding for StoreInfo {
         let etcd_port = match take_last::<String>(&mut labels, ETCD_URL_LABEL) {
             None => EtcdPort::Unknown,
             Some(url) if url.is_empty() => EtcdPort::Closed,
-            Some(url) => EtcdPort::At(url),
+            Some(url) => EtcdPort::ServedAt(url),
         };
         let upgrade_target = take_last(&mut labels, FINISHES_UPGRADE_LABEL).map(ClusterVersion);
         let held_build = take_last(&mut labels, HOLDS_UPGRADE_LABEL).map(ClusterVersion);

@@ -43,12 +43,12 @@ impl User {
         if matches!(edit, UserEdit::Rotate { .. }) {
             grants.retain(|grant| !grant.prefix.starts_with(OLD_TOKEN));
         }
-        let mut edited = User { marker_positions: Vec::new(), ..self }.with_edit(edit)?;
+        let mut edited = User { pseudo_grant_positions: Vec::new(), ..self }.with_edit(edit)?;
         let present = edited.released_grants();
         grants.retain(|grant| present.contains(grant));
         let added: Vec<_> = present.into_iter().filter(|grant| !grants.contains(grant)).collect();
         grants.extend(added);
-        edited.marker_positions = edited.find_marker_positions(&grants);
+        edited.pseudo_grant_positions = edited.find_marker_positions(&grants);
         Ok(edited)
     }
 
@@ -74,7 +74,7 @@ impl User {
     /// Returns the grants as the released encoding lists them: the real grants, with the pseudo-grants that encode
     /// other fields inserted at their recorded positions.
     fn released_grants(&self) -> Vec<Grant> {
-        let position_of = |nth: usize| self.marker_positions.get(nth).copied().unwrap_or(usize::MAX);
+        let position_of = |nth: usize| self.pseudo_grant_positions.get(nth).copied().unwrap_or(usize::MAX);
         let mut markers: Vec<_> =
             self.marker_grants().enumerate().map(|(nth, marker)| (position_of(nth), marker)).collect();
         markers.sort_by_key(|(position, _)| *position);
@@ -114,7 +114,7 @@ impl ReleasedEncoding for User {
                 user.grants.push(grant.clone());
             }
         }
-        user.marker_positions = user.find_marker_positions(&grants);
+        user.pseudo_grant_positions = user.find_marker_positions(&grants);
         Some((user, fields_follow))
     }
 }

@@ -35,7 +35,7 @@ impl WriteId {
     pub(crate) fn from_hash(hash: [u8; 16]) -> WriteId {
         let is_reserved =
             [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW].contains(&hash);
-        WriteId::plain(if is_reserved { [0; 16] } else { hash }, Scope::Anyone)
+        WriteId::from_hash(if is_reserved { [0; 16] } else { hash }, Scope::AnyUser)
     }
 }
 
@@ -58,13 +58,13 @@ impl ReleasedEncoding for WriteId {
 
 impl Serialize for Form {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Form(id @ WriteId { hash, scope, keeps_results, may_spill, .. }, fields_follow) = *self;
+        let Form(id @ WriteId { hash, scope, stores_txn_results: keeps_results, may_spill, .. }, fields_follow) = *self;
         match scope {
             _ if fields_follow => (FIELDS_FOLLOW, (hash, scope, keeps_results, may_spill)).serialize(serializer),
             _ if may_spill => (MAY_SPILL, (hash, id.user_hash(), keeps_results)).serialize(serializer),
             Scope::User(user) => (USER_FOLLOWS, (hash, user, keeps_results)).serialize(serializer),
             _ if keeps_results => (KEEPS_RESULTS, (hash, id.sequence())).serialize(serializer),
-            Scope::Anyone => hash.serialize(serializer),
+            Scope::AnyUser => hash.serialize(serializer),
             Scope::Session(sequence) => (SESSION_FOLLOWS, (hash, sequence)).serialize(serializer),
         }
     }
@@ -95,7 +95,7 @@ impl<'de> Visitor<'de> for WriteIdVisitor {
             }
             KEEPS_RESULTS => {
                 let (hash, sequence): (_, Option<Sequence>) = next_element(&mut parts)?;
-                (hash, sequence.map_or(Scope::Anyone, Scope::Session), true, false)
+                (hash, sequence.map_or(Scope::AnyUser, Scope::Session), true, false)
             }
             USER_FOLLOWS => {
                 let (hash, user, keeps_results) = next_element(&mut parts)?;
@@ -103,12 +103,12 @@ impl<'de> Visitor<'de> for WriteIdVisitor {
             }
             MAY_SPILL => {
                 let (hash, user, keeps_results): (_, Option<u64>, _) = next_element(&mut parts)?;
-                (hash, user.map_or(Scope::Anyone, Scope::User), keeps_results, true)
+                (hash, user.map_or(Scope::AnyUser, Scope::User), keeps_results, true)
             }
             FIELDS_FOLLOW => next_element(&mut parts)?,
-            hash => (hash, Scope::Anyone, false, false),
+            hash => (hash, Scope::AnyUser, false, false),
         };
-        Ok(Form(WriteId { hash, scope, keeps_results, may_spill, ..WriteId::blank() }, first == FIELDS_FOLLOW))
+        Ok(Form(WriteId { hash, scope, stores_txn_results: keeps_results, may_spill, ..WriteId::blank() }, first == FIELDS_FOLLOW))
     }
 }
 
@@ -116,8 +116,8 @@ impl Serialize for RecentWrite {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let write = match *self {
             RecentWrite::Id(id, result) => (id, result),
-            RecentWrite::Spill => {
-                (WriteId::plain(SPILLED, Scope::Anyone), ConditionResult { is_done: false, version: None })
+            RecentWrite::OverflowedToBucket => {
+                (WriteId::from_hash(SPILLED, Scope::AnyUser), ConditionResult { is_applied: false, version: None })
             }
         };
         write.serialize(serializer)
@@ -127,7 +127,7 @@ impl Serialize for RecentWrite {
 impl<'de> Deserialize<'de> for RecentWrite {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<RecentWrite, D::Error> {
         let (id, result): (WriteId, ConditionResult) = Deserialize::deserialize(deserializer)?;
-        Ok(if id.hash == SPILLED { RecentWrite::Spill } else { RecentWrite::Id(id, result) })
+        Ok(if id.hash == SPILLED { RecentWrite::OverflowedToBucket } else { RecentWrite::Id(id, result) })
     }
 }
 
@@ -140,7 +140,7 @@ mod tests {
     fn write_id_with_a_reserved_hash_still_round_trips() {
         for hash in [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW] {
             let write =
-                (RecentWrite::Id(WriteId::from_hash(hash), ConditionResult { is_done: true, version: None }), 9_u8);
+                (RecentWrite::Id(WriteId::from_hash(hash), ConditionResult { is_applied: true, version: None }), 9_u8);
             assert_eq!(decode(&encode(&write)), Ok(write));
         }
     }

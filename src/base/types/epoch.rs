@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The number of low bits in an epoch counter. The bits above them count quorum losses; see
 /// [`Epoch::after_quorum_loss`].
-const QUORUM_LOSS_SHIFT: u32 = 32;
+const QUORUM_LOSS_COUNT_SHIFT: u32 = 32;
 
 /// The version of a shard's membership (`conf_ver`) and of its key range (`version`). Neither counter ever decreases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
@@ -30,32 +30,32 @@ impl Epoch {
     /// Returns the epoch with which a shard continues after permanently losing its quorum. Both counters jump beyond
     /// any value that a lost replica can have reached.
     pub fn after_quorum_loss(self) -> Epoch {
-        let ahead = |counter: u64| ((counter >> QUORUM_LOSS_SHIFT) + 1) << QUORUM_LOSS_SHIFT;
+        let ahead = |counter: u64| ((counter >> QUORUM_LOSS_COUNT_SHIFT) + 1) << QUORUM_LOSS_COUNT_SHIFT;
         Epoch { conf_ver: ahead(self.conf_ver), version: ahead(self.version) }
     }
 
     /// Returns this epoch, advanced as if the shard had recovered from at least `losses` quorum losses.
     pub fn with_min_quorum_losses(self, losses: u64) -> Epoch {
-        let least = losses << QUORUM_LOSS_SHIFT;
+        let least = losses << QUORUM_LOSS_COUNT_SHIFT;
         Epoch { conf_ver: self.conf_ver.max(least), version: self.version.max(least) }
     }
 
     /// Returns how often the shard has permanently lost its quorum. In a cluster that was restored from a backup, the
     /// count starts at [`crate::config::ClusterSettings::first_generation`].
     pub fn quorum_losses(self) -> u64 {
-        self.conf_ver >> QUORUM_LOSS_SHIFT
+        self.conf_ver >> QUORUM_LOSS_COUNT_SHIFT
     }
 
     /// Returns the number of quorum losses like [`Self::quorum_losses`], but also accounts for shards that were merged
     /// into this one.
-    pub fn quorum_losses_with_merges(self) -> u64 {
-        self.version >> QUORUM_LOSS_SHIFT
+    pub fn quorum_losses_including_merged(self) -> u64 {
+        self.version >> QUORUM_LOSS_COUNT_SHIFT
     }
 
     /// Returns whether any of the shard's keys went through a recovery from quorum loss. Both counters are checked,
     /// because a merge inherits only the `version` of the absorbed shard, not its `conf_ver`.
     pub fn follows_quorum_loss(self) -> bool {
-        self.conf_ver.max(self.version) >> QUORUM_LOSS_SHIFT > 0
+        self.conf_ver.max(self.version) >> QUORUM_LOSS_COUNT_SHIFT > 0
     }
 
     /// Returns whether a shard at this epoch has data at least as new as a replica of the same keys at the epoch

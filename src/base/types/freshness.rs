@@ -7,7 +7,7 @@ use super::Instant;
 #[derive(Clone, Copy)]
 pub struct Freshness {
     /// The replica's last linearizable read must have begun after this time.
-    pub required: Instant,
+    pub last_read_required_after: Instant,
     /// If the replica's last linearizable read did not begin after this time, a new one is started in the background.
     pub preferred: Instant,
 }

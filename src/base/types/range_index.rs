@@ -21,23 +21,23 @@ pub struct WatchedRange<W> {
 /// An index of watchers by the key ranges that they watch.
 pub struct RangeIndex<W> {
     /// The watched ranges, by the longest prefix that all keys of a range share (its stem).
-    by_stem: BTreeMap<Vec<u8>, Vec<WatchedRange<W>>>,
+    by_common_prefix: BTreeMap<Vec<u8>, Vec<WatchedRange<W>>>,
     /// The number of prefixes of each length in `by_stem`, so that a lookup only tries prefix lengths that exist.
-    stem_lengths: BTreeMap<usize, usize>,
+    prefix_counts_by_length: BTreeMap<usize, usize>,
 }
 
 impl<W> Default for RangeIndex<W> {
     fn default() -> Self {
-        RangeIndex { by_stem: BTreeMap::new(), stem_lengths: BTreeMap::new() }
+        RangeIndex { by_common_prefix: BTreeMap::new(), prefix_counts_by_length: BTreeMap::new() }
     }
 }
 
 impl<W> RangeIndex<W> {
     /// Adds a watcher. `number` must be unique among the watchers of `range`.
     pub fn insert(&mut self, range: &KeyRange, number: u64, watcher: W) {
-        let stem = stem(range);
-        let watched_ranges = self.by_stem.entry(stem.to_vec()).or_insert_with(|| {
-            *self.stem_lengths.entry(stem.len()).or_default() += 1;
+        let stem = common_prefix(range);
+        let watched_ranges = self.by_common_prefix.entry(stem.to_vec()).or_insert_with(|| {
+            *self.prefix_counts_by_length.entry(stem.len()).or_default() += 1;
             Vec::with_capacity(1)
         });
         match watched_ranges.iter_mut().find(|watched| watched.range == *range) {
@@ -48,8 +48,8 @@ impl<W> RangeIndex<W> {
 
     /// Removes a watcher, which must have been inserted before.
     pub fn remove(&mut self, range: &KeyRange, number: u64) {
-        let stem = stem(range);
-        let watched_ranges = self.by_stem.get_mut(stem).expect("watcher is not in the index");
+        let stem = common_prefix(range);
+        let watched_ranges = self.by_common_prefix.get_mut(stem).expect("watcher is not in the index");
         let index =
             watched_ranges.iter().position(|watched| watched.range == *range).expect("watcher is not in the index");
         watched_ranges[index].watchers.remove(&number);
@@ -57,9 +57,9 @@ impl<W> RangeIndex<W> {
             watched_ranges.swap_remove(index);
         }
         if watched_ranges.is_empty() {
-            self.by_stem.remove(stem);
-            self.stem_lengths.entry(stem.len()).and_modify(|count| *count -= 1);
-            self.stem_lengths.retain(|_, count| *count > 0);
+            self.by_common_prefix.remove(stem);
+            self.prefix_counts_by_length.entry(stem.len()).and_modify(|count| *count -= 1);
+            self.prefix_counts_by_length.retain(|_, count| *count > 0);
         }
     }
 
@@ -67,10 +67,10 @@ impl<W> RangeIndex<W> {
     pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a WatchedRange<W>> {
         let KeyRange { start, end } = range;
         let prefixes =
-            self.stem_lengths.range(..=start.len()).filter_map(|(length, _)| self.by_stem.get(&start[..*length]));
+            self.prefix_counts_by_length.range(..=start.len()).filter_map(|(length, _)| self.by_common_prefix.get(&start[..*length]));
         let end = if end.is_empty() { Unbounded } else { Excluded(&end[..]) };
         let inside =
-            self.by_stem.range::<[u8], _>((Excluded(&start[..]), end)).map(|(_, watched_ranges)| watched_ranges);
+            self.by_common_prefix.range::<[u8], _>((Excluded(&start[..]), end)).map(|(_, watched_ranges)| watched_ranges);
         prefixes.chain(inside).flatten().filter(|watched| watched.range.overlaps(range))
     }
 
@@ -81,7 +81,7 @@ impl<W> RangeIndex<W> {
 }
 
 /// Returns the longest prefix that all keys in `range` share.
-fn stem(range: &KeyRange) -> &[u8] {
+fn common_prefix(range: &KeyRange) -> &[u8] {
     let shared = range.start.iter().zip(&range.end).take_while(|(one, other)| one == other).count();
     // The range of all keys with the prefix `ab` is `[ab, ac)`. Its bounds share only `a`, so also try a prefix that is
     // one byte longer.
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn key_and_prefix_ranges_are_indexed_under_their_full_prefix() {
-        assert_eq!(stem(&KeyRange::of_prefix(b"jobs/")), b"jobs/");
-        assert_eq!(stem(&KeyRange { start: b"job".into(), end: b"job\0".into() }), b"job");
+        assert_eq!(common_prefix(&KeyRange::of_prefix(b"jobs/")), b"jobs/");
+        assert_eq!(common_prefix(&KeyRange { start: b"job".into(), end: b"job\0".into() }), b"job");
     }
 }

@@ -21,7 +21,7 @@ pub fn is_reserved_key(key: &[u8]) -> bool {
 
 /// Returns the key of the row that names the owner of the default etcd keyspace. Clients use that keyspace while the
 /// cluster has no users, and one user later inherits it. The row is written only once.
-pub fn default_owner_key() -> Bytes {
+pub fn default_keyspace_owner_key() -> Bytes {
     [RESERVED, b"o"].concat().into()
 }
 

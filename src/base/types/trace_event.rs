@@ -11,7 +11,7 @@ use super::{ClusterVersion, Epoch, Incarnation, Instant, KeyRange, ReplicaId, Sh
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TraceEvent {
     /// A replica was opened from disk, or created. The fields hold its persisted state.
-    Opened {
+    ReplicaOpened {
         /// The shard that the replica belongs to.
         shard: ShardId,
         /// The replica that was opened.
@@ -26,7 +26,7 @@ pub enum TraceEvent {
         vote: ReplicaId,
     },
     /// A vote is about to be persisted. [`TraceEvent::Voted`] follows once the vote is durable.
-    Voting {
+    VoteAboutToPersist {
         /// The shard that holds the election.
         shard: ShardId,
         /// The replica that votes.
@@ -78,7 +78,7 @@ pub enum TraceEvent {
         replica: ReplicaId,
     },
     /// A committed entry was applied.
-    Applied {
+    EntryApplied {
         /// The shard whose log contains the entry.
         shard: ShardId,
         /// The replica that applied the entry.
@@ -150,7 +150,7 @@ pub enum TraceEvent {
         is_leader: bool,
     },
     /// A replica was destroyed, leaving only a tombstone.
-    Destroyed {
+    ReplicaDestroyed {
         /// The shard that the replica belonged to.
         shard: ShardId,
         /// The replica that was destroyed.
@@ -196,7 +196,7 @@ pub enum TraceEvent {
         is_done: bool,
     },
     /// A store received a request that requires a certain cluster version.
-    VersionUsed {
+    ClusterVersionRequired {
         /// The cluster version that the request requires.
         version: ClusterVersion,
     },
@@ -291,7 +291,7 @@ pub enum TraceEvent {
         hash: u64,
     },
     /// Prophet acknowledged an administrator's command.
-    PolicyDecided {
+    AdminCommandAcknowledged {
         /// A version of Prophet's [policy](crate::wire::Policy) (its users, settings and drains). Every policy with
         /// this version or a higher one reflects the command.
         stamp: u64,
@@ -327,7 +327,7 @@ pub enum TraceEvent {
         range: KeyRange,
     },
     /// A replica applied the command that freezes its shard for a merge. The shard serves no requests from then on.
-    Frozen {
+    ShardFrozen {
         /// The replica that applied the command.
         replica: ReplicaId,
         /// The descriptor of the frozen shard.
@@ -335,7 +335,7 @@ pub enum TraceEvent {
     },
     /// A committed command merges `right` into another shard, so this store destroys the replicas that owned those keys
     /// before.
-    Merging {
+    ShardMerging {
         /// The shard that takes over the keys of `right`.
         shard: ShardId,
         /// The descriptor of the frozen shard, which ceases to exist.
@@ -416,7 +416,7 @@ pub enum ChangeCause {
         id: Option<[u8; 16]>,
     },
     /// The physical removal of a value that has been invisible since a [`TraceEvent::RangeDeleted`].
-    Sweep,
+    RangeTombstoneSweep,
     /// A merge moved the row here from another shard. Its timestamps are converted to this shard's clock, and
     /// everything else is unchanged.
     Merge,
@@ -446,7 +446,7 @@ impl TraceEvent {
                 | TraceEvent::ReadServed { .. }
                 | TraceEvent::RowChanged { .. }
                 | TraceEvent::RangeDeleted { .. }
-                | TraceEvent::Merging { .. }
+                | TraceEvent::ShardMerging { .. }
                 | TraceEvent::RecoveryForced { .. }
                 | TraceEvent::UsersSent { .. }
         )
@@ -465,10 +465,10 @@ impl TraceEvent {
     }
 
     /// Returns the event, if any, to report before the commit that makes this event durable.
-    pub fn before_commit(&self) -> Option<TraceEvent> {
+    pub fn precursor_event(&self) -> Option<TraceEvent> {
         match *self {
             TraceEvent::Voted { shard, replica, vote, .. } if !vote.is_none() => {
-                Some(TraceEvent::Voting { shard, replica })
+                Some(TraceEvent::VoteAboutToPersist { shard, replica })
             }
             _ => None,
         }
@@ -483,15 +483,15 @@ pub enum StaleMessage {
     /// A request that was already received, or that was sent before its sender restarted. It is dropped.
     Duplicate,
     /// A request whose sender has already timed out. It is rejected.
-    Late,
+    SenderTimedOut,
     /// An operator step from Prophet that was based on an older membership of the shard. It is ignored.
-    OutdatedOrder,
+    OutdatedOperatorStep,
     /// A message from a removed replica. The sender is notified of its removal.
     Removed,
     /// A message for a destroyed replica, or for one of its predecessors. It is dropped.
-    Destroyed,
+    ForDestroyedReplica,
     /// A message for a replica that does not exist yet. It is buffered, up to a limit.
-    Early,
+    ReplicaNotCreatedYet,
 }
 
 /// A component of a node that reports counts of its pending work.
@@ -519,7 +519,7 @@ pub enum DiskEvent {
     Flushed(&'static str),
     /// A commit did not fit into the WAL, so it was written directly to the named data file, along with all rows in
     /// memory.
-    WroteThrough(&'static str),
+    CommitBypassedWal(&'static str),
     /// The node concluded that the value of this key is corrupt on all replicas.
     ValueLost(String),
 }

@@ -30,7 +30,7 @@ pub struct User {
     pub old_tokens: Vec<OldToken>,
     /// The positions at which the released row format stores `may_back_up`, `keyspace` and `old_tokens` among the
     /// grants. Only used to convert to that format, and empty for a new user.
-    pub marker_positions: Vec<usize>,
+    pub pseudo_grant_positions: Vec<usize>,
     /// Whether the key prefixes in `grants` also restrict the user's etcd keys in [`Self::keyspace`]. Only set from
     /// cluster version [`super::ClusterVersion::SAFE_DEFAULTS`] on, since the prefixes of users created earlier are
     /// unrelated to their etcd keys.
@@ -38,7 +38,7 @@ pub struct User {
 }
 
 crate::tagged_fields!(User {
-    untagged: [name, token_hash, role, grants, may_back_up, keyspace, old_tokens, marker_positions],
+    untagged: [name, token_hash, role, grants, may_back_up, keyspace, old_tokens, pseudo_grant_positions],
     2 => prefixes_apply,
 });
 

@@ -68,8 +68,8 @@ impl TxnOp {
             | TxnOp::ReadWithTime(_)
             | TxnOp::Lock(_)
             | TxnOp::Resolve(_)
-            | TxnOp::Forget(_)
-            | TxnOp::Inquire(..) => {}
+            | TxnOp::RemovePrimaryLocks(_)
+            | TxnOp::QueryOutcomeOrAbort(..) => {}
         }
     }
 }

@@ -17,7 +17,7 @@ pub struct Activity {
     /// The number of requests that the store received during `window`.
     pub requests: u64,
     /// A random sample of the requested keys, each with its shard.
-    pub samples: Vec<(ShardId, Bytes)>,
+    pub sampled_keys: Vec<(ShardId, Bytes)>,
     /// Small shards led by the store that have not changed for `merge-after`, each with the version of its range.
     pub idle_shards: Vec<(ShardId, u64)>,
 }
@@ -26,7 +26,7 @@ impl Activity {
     /// Maximum number of sampled keys in one report.
     pub const SAMPLES_MAX: usize = 128;
     /// Maximum number of idle shards in one report.
-    pub const IDLE_MAX: usize = 1024;
+    pub const IDLE_SHARDS_MAX: usize = 1024;
 }
 
 /// Prophet's instruction to a shard's leader to split or merge the shard. It is ignored if the version of the shard's

@@ -13,7 +13,7 @@ use crate::{
 
 /// The decisions of administrators, which Prophet cannot rebuild from heartbeats. Every node therefore persists a copy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Policy {
+pub struct ClusterPolicy {
     /// The version of the policy, which is the value of Prophet's id counter when the policy was read. Each change of
     /// the policy allocates an id, so a policy with a higher version is never older.
     pub stamp: u64,
@@ -37,7 +37,7 @@ pub struct ClusterKnowledge {
     /// The highest known cluster version.
     pub version: ClusterVersion,
     /// The newest known users, settings and drains, or `None` if none of the nodes has received them yet.
-    pub policy: Option<Policy>,
+    pub policy: Option<ClusterPolicy>,
 }
 
 impl ClusterKnowledge {

@@ -45,7 +45,7 @@ pub struct NodeCondition {
     /// The store on the reporting node.
     pub store: StoreId,
     /// The delay for each cause in [`SlowCause::ALL`], or zero if the node has no measurement.
-    pub delays: [Duration; 3],
+    pub delay_by_cause: [Duration; 3],
     /// Whether the node is running with a corrupt page, which a read could hit.
     pub has_corrupt_file: bool,
 }
@@ -58,7 +58,7 @@ impl NodeCondition {
     /// enough to matter when nodes are compared. Prophet assumes that a node without a report is fast.
     pub fn should_report(&self) -> bool {
         let counts = |(cause, delay): (SlowCause, Duration)| delay > cause.min_delay() / Self::SLOW_FACTOR;
-        self.has_corrupt_file || SlowCause::ALL.into_iter().zip(self.delays).any(counts)
+        self.has_corrupt_file || SlowCause::ALL.into_iter().zip(self.delay_by_cause).any(counts)
     }
 }
 

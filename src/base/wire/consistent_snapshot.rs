@@ -18,12 +18,12 @@ pub struct ConsistentSnapshotId(pub u64);
 impl ConsistentSnapshotId {
     /// Mask for the bits that hold the hash of the owner's name. The hash needs no secret key: a user who replaces it
     /// with the hash of their own name gets a different id, which does not refer to this snapshot.
-    const OWNER_MASK: u64 = (1 << 24) - 1;
+    const OWNER_HASH_MASK: u64 = (1 << 24) - 1;
 
     /// Creates the id of a new consistent snapshot owned by `user`.
     pub fn new(random: u64, user: &str) -> ConsistentSnapshotId {
-        let random = random & !ConsistentSnapshotId::OWNER_MASK;
-        ConsistentSnapshotId(random | (xxh3_64_with_seed(user.as_bytes(), random) & ConsistentSnapshotId::OWNER_MASK))
+        let random = random & !ConsistentSnapshotId::OWNER_HASH_MASK;
+        ConsistentSnapshotId(random | (xxh3_64_with_seed(user.as_bytes(), random) & ConsistentSnapshotId::OWNER_HASH_MASK))
     }
 
     /// Returns whether `user` started this consistent snapshot.
@@ -61,7 +61,7 @@ pub enum ConsistentSnapshotStep {
     Pause(Duration, bool),
     /// Resumes writes, and confirms leadership of the shards whose logs have not changed since the view was pinned.
     /// These shards become the store's parts of the snapshot.
-    Resume,
+    ResumeWrites,
     /// Requests the key ranges of the shards that the store contributes to the snapshot, which [`Self::Resume`] has
     /// already returned once.
     ShardViews,
@@ -75,7 +75,7 @@ pub enum ConsistentSnapshotStep {
         bytes_max: u32,
     },
     /// Reads the committed writes that are stored in this transaction's primary lock.
-    Effects(LockOwner),
+    CommittedWrites(LockOwner),
     /// Resumes writes and releases the pinned view.
     Release,
     /// Reads a page of rows in descending order. The page is empty if the range extends beyond the shard that contains
@@ -90,7 +90,7 @@ pub enum ConsistentSnapshotStep {
     },
     /// Requests the revision and the locked keys of each of the store's shards in the snapshot. The store also starts
     /// to record which keys change afterwards, for a continuous backup.
-    Revisions,
+    ListShardRevisions,
     /// Lists the keys of one shard that changed between a revision and the snapshot.
     ChangedKeys {
         /// The key range to list changes in.
@@ -111,13 +111,13 @@ pub enum ConsistentSnapshotStep {
     /// Announces a snapshot that the scans of all nodes will share, and asks how long it is until the store would
     /// accept [`Self::PauseShared`]. From then on, the store tells other requesters to copy the shared snapshot instead
     /// of pausing writes. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    AnnounceShared,
+    AnnounceSharedSnapshot,
     /// Pauses writes for a snapshot that is shared by the scans of all nodes. A store holds a limited number of
     /// snapshots, and reserves one slot for a shared one. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    PauseShared(Duration),
+    PauseForSharedSnapshot(Duration),
     /// Creates this snapshot as a copy of one that the scans of all nodes share, reusing its pinned read view without
     /// pausing writes again. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    Copy {
+    CopySharedSnapshot {
         /// The shared snapshot to copy.
         shared: ConsistentSnapshotId,
         /// Whether the requester is an administrator, for whom a store reserves the last of its limited snapshot slots.
@@ -158,7 +158,7 @@ pub enum ConsistentSnapshotReply {
     Page(ConsistentSnapshotPage),
     /// The writes stored in the transaction's primary lock. Empty unless the transaction is committed as of the
     /// snapshot.
-    Effects(Settlements),
+    CommittedWrites(Settlements),
     /// The store cannot execute the step at the moment, for the given reason.
     RetryLater(String),
     /// The store does not have this snapshot, or its part of the snapshot does not contain these keys.
@@ -175,13 +175,13 @@ pub enum ConsistentSnapshotReply {
     /// Response to [`ConsistentSnapshotStep::Pause`]: the store currently pauses writes only for snapshots that the
     /// scans of all nodes share, so this snapshot must be a [`ConsistentSnapshotStep::Copy`] of the next shared one.
     /// Sent only by a store that has received [`ConsistentSnapshotStep::AnnounceShared`].
-    UseShared,
+    MustUseSharedSnapshot,
     /// A [`Self::Page`] together with its [`ConsistentSnapshotPage::stamp`]. Shards have a timestamp only from
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so an older build never receives this variant or
     /// [`Self::StampedRevisions`].
-    StampedPage(ConsistentSnapshotPage, u64),
+    PageWithTimestamp(ConsistentSnapshotPage, u64),
     /// Replaces [`Self::Revisions`] if some of the shards have a timestamp, and adds the times of those shards.
-    StampedRevisions(StoreId, Incarnation, Vec<ShardViewRevision>, Vec<ShardViewTime>),
+    RevisionsWithTimes(StoreId, Incarnation, Vec<ShardViewRevision>, Vec<ShardViewTime>),
 }
 
 /// A consistent snapshot that the scans of several nodes share. It was started after the receiving node requested it,
@@ -220,7 +220,7 @@ pub struct ShardViewTime {
     pub time: u64,
     /// The Unix time in milliseconds from which the shard's remaining TTLs count, as in
     /// [`ConsistentSnapshotPage::stamp`].
-    pub stamp: u64,
+    pub ttl_base_unix_millis: u64,
 }
 
 /// A page of the keys that changed between a revision and a consistent snapshot.
@@ -231,7 +231,7 @@ pub struct ChangedKeys {
     /// Ranges in which any key may have changed, because the range was deleted or the store has discarded its history.
     pub ranges: Vec<KeyRange>,
     /// The `after` revision for the next page, or `None` if this page reaches the snapshot.
-    pub next: Option<u64>,
+    pub next_page_revision: Option<u64>,
 }
 
 /// A page of rows from one shard of a consistent snapshot.
@@ -246,7 +246,7 @@ pub struct ConsistentSnapshotPage {
     /// The Unix time in milliseconds from which the remaining TTLs count. Not serialized with the page:
     /// [`ConsistentSnapshotReply::StampedPage`] carries it.
     #[serde(skip)]
-    pub stamp: Option<u64>,
+    pub ttl_base_unix_ms: Option<u64>,
 }
 
 /// A row in a consistent snapshot.

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Edit, Found, RangeOp, RangeReply, Read, ReadDetail, Refusal, TxnOp, TxnReply, Value, Write, Written};
+use super::{Edit, FoundValue, RangeOp, RangeReply, Read, ReadDetail, Refusal, TxnOp, TxnReply, Value, Write, Written};
 use crate::types::{ClusterVersion, Epoch, Incarnation, KeyRange, Order, ShardId, StoreId};
 
 /// An operation on the keys of a shard.
@@ -71,16 +71,16 @@ pub enum ScanDetail {
     Count,
     /// The stored size of the rows in bytes, returned as [`OpResult::Counted`] in place of the count. Does not wait for
     /// locks.
-    Size,
+    StoredBytes,
     /// Keys, each with an encoded [`TimedValue`]. Served only by the leader. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    Timed,
+    ValuesWithTtls,
 }
 
 impl ScanDetail {
     /// Returns whether the scan reads the values of its rows.
     pub fn has_values(self) -> bool {
-        matches!(self, ScanDetail::Values | ScanDetail::Timed)
+        matches!(self, ScanDetail::Values | ScanDetail::ValuesWithTtls)
     }
 }
 
@@ -205,10 +205,10 @@ impl Op {
     /// Returns the first cluster version in which followers serve the operation, or `None` if only the leader does.
     pub fn follower_read_since(&self) -> Option<ClusterVersion> {
         match self {
-            Op::Scan { detail: ScanDetail::Timed, .. } => None,
+            Op::Scan { detail: ScanDetail::ValuesWithTtls, .. } => None,
             Op::Read(_) | Op::Scan { .. } => Some(ClusterVersion::OLDEST),
             Op::Txn(op) if matches!(**op, TxnOp::Read(_)) => Some(ClusterVersion::OLDEST),
-            Op::Range(op) if matches!(**op, RangeOp::Check(_)) => Some(ClusterVersion::SAFE_DEFAULTS),
+            Op::Range(op) if matches!(**op, RangeOp::CheckUnchanged(_)) => Some(ClusterVersion::SAFE_DEFAULTS),
             _ => None,
         }
     }
@@ -235,7 +235,7 @@ pub struct PinnedViewId {
 
 /// A page of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exported {
+pub struct ExportedPage {
     /// The keys and values, in ascending key order.
     pub rows: Vec<(Bytes, Value)>,
     /// The shard's end key, where the next shard starts, or empty for the last shard.
@@ -247,7 +247,7 @@ pub struct Exported {
     pub ttls: Option<Vec<(usize, u64)>>,
     /// The Unix time in milliseconds from which `ttls` count. Shards have this timestamp only from
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on.
-    pub stamp: Option<u64>,
+    pub ttl_base_unix_millis: Option<u64>,
 }
 
 /// A request to the leader of a shard.
@@ -264,13 +264,13 @@ pub struct DataRequest {
     /// Whether a get or scan reads the replica's applied state without a read index, and so is not linearizable. Such
     /// reads only go to the node's own store, so the field is not serialized.
     #[serde(skip)]
-    pub is_local: bool,
+    pub is_local_read: bool,
 }
 
 impl DataRequest {
     /// Creates a request that is not a [local read](Self::is_local).
     pub fn new(shard: ShardId, epoch: Epoch, timeout: Duration, op: Op) -> DataRequest {
-        DataRequest { shard, epoch, timeout, op, is_local: false }
+        DataRequest { shard, epoch, timeout, op, is_local_read: false }
     }
 }
 
@@ -289,7 +289,7 @@ pub enum DataReply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
     /// The result of a read, or `None` if the key does not exist, and the level of detail that the read requested.
-    Found(Option<Found>, ReadDetail),
+    Found(Option<FoundValue>, ReadDetail),
     /// The result of a write or a split.
     Written(Written),
     /// A page of a scan.
@@ -307,7 +307,7 @@ pub enum OpResult {
         next: Option<Bytes>,
     },
     /// A page of an export.
-    Exported(Exported),
+    Exported(ExportedPage),
     /// The result of a [`TxnOp`].
     Txn(TxnReply),
     /// The result of a [`RangeOp`].

@@ -11,7 +11,7 @@ use crate::types::{ShardId, StoreId};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiskRequest {
     /// Fetches the row of `key` with the given hash from a replica of `shard`, to repair a corrupt value.
-    Copy {
+    FetchRowCopy {
         /// The shard that contains the key on the requesting store.
         shard: ShardId,
         /// The key of the corrupt value.
@@ -26,9 +26,9 @@ pub enum DiskRequest {
     /// Starts a scrub at full speed. The response is the node's [`DiskReport`].
     Verify,
     /// Discards the values that are [`RepairState::Lost`]. The response is the node's [`DiskReport`].
-    Discard,
+    DiscardLostValues,
     /// Requests the state hashes of all replicas on the store.
-    Hashes,
+    ReplicaHashes,
     /// Lists the store's orphaned ranges, which are rows that it has kept from former replicas.
     OrphanedRanges,
     /// Requests a page of the write locks in the store's replicas. Requires
@@ -45,7 +45,7 @@ pub enum DiskReply {
     /// The requested row.
     Copy(Bytes),
     /// The store has the requested row, but its copy is corrupt too.
-    AlsoCorrupt,
+    CopyIsCorrupt,
     /// The store does not have the requested row.
     NoCopy {
         /// The applied index of the store's replica: zero if it has no replica, and `u64::MAX` if the replica was
@@ -92,7 +92,7 @@ pub enum Fullness {
     /// Only the disk reserve is left, which is kept for deletions.
     Full,
     /// The disk is so full that the store drops all incoming raft entries.
-    DropsEntries,
+    DropsRaftEntries,
 }
 
 /// The state of the attempt to repair a corrupt value.
@@ -114,7 +114,7 @@ pub struct DiskReport {
     /// The store on the reporting node.
     pub store: StoreId,
     /// Whether the disk is so full that the store drops the entries that leaders send.
-    pub drops_entries: bool,
+    pub is_dropping_raft_entries: bool,
     /// The number of corrupt values that have not been repaired.
     pub corrupt_values: u64,
     /// The keys and repair states of the first few corrupt values, with lost values first.

@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
-    ConditionResult, DataReply, Edit, Exported, Found, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read,
+    ConditionResult, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read,
     ReadDetail, Refusal, ScanDetail, Sequence, Ttl, TxnOp, TxnReply, When, Write, WriteDetail, WriteId, Written,
     encode,
 };
@@ -54,7 +54,7 @@ pub struct Update<'a>(Key<'a>, When, Cow<'a, Edit>, Ttl, bool);
 pub struct Idempotent<'a>(Key<'a>, When, Change<'a>, Ttl, WriteId);
 
 /// A write in one of its encodings, which are shared by requests and raft log entries.
-pub enum Form<'a> {
+pub enum WriteForm<'a> {
     /// An unconditional put.
     Set(Set<'a>),
     /// An unconditional delete.
@@ -67,21 +67,21 @@ pub enum Form<'a> {
     Idempotent(Idempotent<'a>),
 }
 
-impl Form<'_> {
+impl WriteForm<'_> {
     /// Returns the shortest encoding that can express `write`.
     #[inline]
-    pub fn of(write: &Write) -> Form<'_> {
+    pub fn of(write: &Write) -> WriteForm<'_> {
         let Write { ref key, when, ref edit, ttl, id, detail } = *write;
         let key = Borrowed(key);
         if let Some(id) = id {
-            return Form::Idempotent(Idempotent(key, when, write.idempotent_change(), ttl, id));
+            return WriteForm::Idempotent(Idempotent(key, when, write.idempotent_change(), ttl, id));
         }
         let is_short = ttl == Ttl::Forever && detail <= WriteDetail::Version;
         match (Change::of(edit), when, detail) {
-            (Some(Change::Put(value)), When::Always, WriteDetail::Done) if is_short => Form::Set(Set(key, value)),
-            (Some(Change::Remove), When::Always, WriteDetail::Done) if is_short => Form::Delete(Delete(key)),
-            (Some(change), ..) if is_short => Form::Conditional(Conditional(key, when, change)),
-            _ => Form::Update(Update(key, when, Borrowed(edit), ttl, detail == WriteDetail::OldValue)),
+            (Some(Change::Put(value)), When::Always, WriteDetail::AppliedOnly) if is_short => WriteForm::Set(Set(key, value)),
+            (Some(Change::Remove), When::Always, WriteDetail::AppliedOnly) if is_short => WriteForm::Delete(Delete(key)),
+            (Some(change), ..) if is_short => WriteForm::Conditional(Conditional(key, when, change)),
+            _ => WriteForm::Update(Update(key, when, Borrowed(edit), ttl, detail == WriteDetail::OldValue)),
         }
     }
 
@@ -90,17 +90,17 @@ impl Form<'_> {
     pub fn into_write(self) -> Write {
         let plain = |key: Key, edit| Write::plain(key.into_owned(), edit);
         match self {
-            Form::Set(Set(key, value)) => plain(key, Edit::Put(value.into_owned())),
-            Form::Delete(Delete(key)) => plain(key, Edit::Remove),
-            Form::Conditional(Conditional(key, when, change)) => {
+            WriteForm::Set(Set(key, value)) => plain(key, Edit::Put(value.into_owned())),
+            WriteForm::Delete(Delete(key)) => plain(key, Edit::Remove),
+            WriteForm::Conditional(Conditional(key, when, change)) => {
                 Write { when, detail: WriteDetail::Version, ..plain(key, change.into_edit()) }
             }
-            Form::Update(Update(key, when, edit, ttl, wants_old)) => {
-                let detail = if wants_old { WriteDetail::OldValue } else { WriteDetail::Number };
+            WriteForm::Update(Update(key, when, edit, ttl, wants_old)) => {
+                let detail = if wants_old { WriteDetail::OldValue } else { WriteDetail::NumericResult };
                 Write { when, ttl, detail, ..plain(key, edit.into_owned()) }
             }
-            Form::Idempotent(Idempotent(key, when, change, ttl, id)) => {
-                Write { when, ttl, id: Some(id), detail: WriteDetail::Number, ..plain(key, change.into_edit()) }
+            WriteForm::Idempotent(Idempotent(key, when, change, ttl, id)) => {
+                Write { when, ttl, id: Some(id), detail: WriteDetail::NumericResult, ..plain(key, change.into_edit()) }
             }
         }
     }
@@ -129,7 +129,7 @@ impl Write {
     ///
     /// Panics unless the write is a put or a delete that does not request the old value. A key's row records only
     /// whether a write succeeded and its version, so any other result could not be returned to a retry.
-    pub fn once(self, name: &[u8]) -> Write {
+    pub fn with_deduplication_id(self, name: &[u8]) -> Write {
         // A retry may arrive through a node that runs a different build, so every build must compute the same hash.
         let hash = xxh3_128(&encode(&(name, self.when, self.idempotent_change(), self.ttl)));
         Write { id: Some(WriteId::from_hash(hash.to_be_bytes())), ..self }
@@ -138,7 +138,7 @@ impl Write {
     /// Returns this write with an id like [`Self::once`], but makes the shard reject a different change that reuses
     /// `name`.
     pub fn with_idempotency_key(self, name: &[u8]) -> Write {
-        let write = self.once(name);
+        let write = self.with_deduplication_id(name);
         Write { id: write.id.map(|id| id.with_name(name)), ..write }
     }
 
@@ -168,7 +168,7 @@ enum OpForm<'a> {
     Conditional(Conditional<'a>),
     GetWithTtl(Key<'a>),
     Update(Update<'a>),
-    Idempotent(Idempotent<'a>),
+    IdempotentWrite(Idempotent<'a>),
     ExportWithTtls(Key<'a>, Option<PinnedViewId>, u32),
     Txn(Cow<'a, TxnOp>),
     Range(Cow<'a, Box<RangeOp>>),
@@ -191,12 +191,12 @@ impl Op {
     #[inline]
     pub fn min_version(&self) -> ClusterVersion {
         match OpForm::of(self) {
-            OpForm::Idempotent(Idempotent(.., id)) if id.has_name() => ClusterVersion::SAFE_DEFAULTS,
+            OpForm::IdempotentWrite(Idempotent(.., id)) if id.has_idempotency_key_hash() => ClusterVersion::SAFE_DEFAULTS,
             OpForm::Txn(op) => op.min_version(),
-            OpForm::Range(op) if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. } | RangeOp::Check(_)) => {
+            OpForm::Range(op) if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. } | RangeOp::CheckUnchanged(_)) => {
                 ClusterVersion::SAFE_DEFAULTS
             }
-            OpForm::ScanWithTtls(..) | OpForm::ReverseScan(.., ScanDetail::Timed) => ClusterVersion::SAFE_DEFAULTS,
+            OpForm::ScanWithTtls(..) | OpForm::ReverseScan(.., ScanDetail::ValuesWithTtls) => ClusterVersion::SAFE_DEFAULTS,
             OpForm::VerifiableScan(..) => ClusterVersion::SAFE_DEFAULTS,
             _ => ClusterVersion::OLDEST,
         }
@@ -210,12 +210,12 @@ impl OpForm<'_> {
             Op::Read(Read { key, detail: ReadDetail::Value }) => OpForm::Get(Borrowed(key)),
             Op::Read(Read { key, detail: ReadDetail::Version }) => OpForm::GetVersioned(Borrowed(key)),
             Op::Read(Read { key, detail: ReadDetail::Ttl }) => OpForm::GetWithTtl(Borrowed(key)),
-            Op::Write(write) => match Form::of(write) {
-                Form::Set(form) => OpForm::Set(form),
-                Form::Delete(form) => OpForm::Delete(form),
-                Form::Conditional(form) => OpForm::Conditional(form),
-                Form::Update(form) => OpForm::Update(form),
-                Form::Idempotent(form) => OpForm::Idempotent(form),
+            Op::Write(write) => match WriteForm::of(write) {
+                WriteForm::Set(form) => OpForm::Set(form),
+                WriteForm::Delete(form) => OpForm::Delete(form),
+                WriteForm::Conditional(form) => OpForm::Conditional(form),
+                WriteForm::Update(form) => OpForm::Update(form),
+                WriteForm::Idempotent(form) => OpForm::IdempotentWrite(form),
             },
             Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable: true } => {
                 OpForm::VerifiableScan(Borrowed(range), *rows_max, *bytes_max, *detail, *order == Order::Descending)
@@ -228,8 +228,8 @@ impl OpForm<'_> {
                     ScanDetail::Values => OpForm::Scan,
                     ScanDetail::Keys => OpForm::ScanKeys,
                     ScanDetail::Count => OpForm::Count,
-                    ScanDetail::Size => OpForm::Size,
-                    ScanDetail::Timed => OpForm::ScanWithTtls,
+                    ScanDetail::StoredBytes => OpForm::Size,
+                    ScanDetail::ValuesWithTtls => OpForm::ScanWithTtls,
                 };
                 form(Borrowed(range), *rows_max, *bytes_max)
             }
@@ -264,16 +264,16 @@ impl OpForm<'_> {
             OpForm::Get(key) => read(key, ReadDetail::Value),
             OpForm::GetVersioned(key) => read(key, ReadDetail::Version),
             OpForm::GetWithTtl(key) => read(key, ReadDetail::Ttl),
-            OpForm::Set(form) => Op::Write(Form::Set(form).into_write()),
-            OpForm::Delete(form) => Op::Write(Form::Delete(form).into_write()),
-            OpForm::Conditional(form) => Op::Write(Form::Conditional(form).into_write()),
-            OpForm::Update(form) => Op::Write(Form::Update(form).into_write()),
-            OpForm::Idempotent(form) => Op::Write(Form::Idempotent(form).into_write()),
+            OpForm::Set(form) => Op::Write(WriteForm::Set(form).into_write()),
+            OpForm::Delete(form) => Op::Write(WriteForm::Delete(form).into_write()),
+            OpForm::Conditional(form) => Op::Write(WriteForm::Conditional(form).into_write()),
+            OpForm::Update(form) => Op::Write(WriteForm::Update(form).into_write()),
+            OpForm::IdempotentWrite(form) => Op::Write(WriteForm::Idempotent(form).into_write()),
             OpForm::Scan(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Values),
             OpForm::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
             OpForm::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
-            OpForm::ScanWithTtls(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Timed),
-            OpForm::Size(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Size),
+            OpForm::ScanWithTtls(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::ValuesWithTtls),
+            OpForm::Size(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::StoredBytes),
             OpForm::ReverseScan(range, rows_max, bytes_max, detail) => Op::Scan {
                 range: range.into_owned(),
                 rows_max,
@@ -341,16 +341,16 @@ impl ReplyForm<'_> {
     fn of(reply: &DataReply) -> ReplyForm<'_> {
         match reply {
             DataReply::Done(OpResult::Found(found, detail)) => ReplyForm::of_found(found.as_ref(), *detail),
-            DataReply::Done(OpResult::Written(Written { condition_result, number, old, detail })) => match detail {
-                WriteDetail::Done => ReplyForm::Written,
+            DataReply::Done(OpResult::Written(Written { condition_result, numeric_result: number, old_value: old, detail })) => match detail {
+                WriteDetail::AppliedOnly => ReplyForm::Written,
                 WriteDetail::Version => ReplyForm::WrittenWithVersion(*condition_result),
-                WriteDetail::Number | WriteDetail::OldValue => {
+                WriteDetail::NumericResult | WriteDetail::OldValue => {
                     ReplyForm::Updated(*condition_result, Borrowed(old), *number)
                 }
             },
             DataReply::Done(OpResult::Rows { rows, next }) => ReplyForm::Rows(Borrowed(rows), Borrowed(next)),
             DataReply::Done(OpResult::Counted { keys, next }) => ReplyForm::Counted(*keys, Borrowed(next)),
-            DataReply::Done(OpResult::Exported(Exported { rows, end, next, ttls, stamp })) => {
+            DataReply::Done(OpResult::Exported(ExportedPage { rows, end, next, ttls, ttl_base_unix_millis: stamp })) => {
                 let page = Page(Borrowed(rows), Borrowed(end), Borrowed(next));
                 match (ttls, stamp) {
                     (Some(ttls), Some(stamp)) => ReplyForm::ExportedWithTtlsAndTime(page, Borrowed(ttls), *stamp),
@@ -374,7 +374,7 @@ impl ReplyForm<'_> {
         ReplyForm::Txn(Borrowed(txn_reply))
     }
 
-    fn of_found(found: Option<&Found>, detail: ReadDetail) -> ReplyForm<'_> {
+    fn of_found(found: Option<&FoundValue>, detail: ReadDetail) -> ReplyForm<'_> {
         let found = found.map(|found| (found.version, found.millis_left, Borrowed(&found.value)));
         match detail {
             ReadDetail::Value => ReplyForm::Value(found.map(|(_, _, value)| value)),
@@ -386,14 +386,14 @@ impl ReplyForm<'_> {
     fn into_reply(self) -> DataReply {
         let found = |found: Option<(u64, Option<u64>, Value)>, detail| {
             let found =
-                found.map(|(version, millis_left, value)| Found { value: value.into_owned(), version, millis_left });
+                found.map(|(version, millis_left, value)| FoundValue { value: value.into_owned(), version, millis_left });
             OpResult::Found(found, detail)
         };
         let exported = |Page(rows, end, next), ttls, stamp| {
             let rows = rows.into_owned();
             let end = end.into_owned();
             let next = next.into_owned();
-            OpResult::Exported(Exported { rows, end, next, ttls, stamp })
+            OpResult::Exported(ExportedPage { rows, end, next, ttls, ttl_base_unix_millis: stamp })
         };
         DataReply::Done(match self {
             ReplyForm::Refused(refusal) => return DataReply::Refused(refusal.into_owned()),
@@ -408,8 +408,8 @@ impl ReplyForm<'_> {
                 OpResult::Written(Written { condition_result, detail: WriteDetail::Version, ..Written::DONE })
             }
             ReplyForm::Updated(condition_result, old, number) => {
-                let detail = if old.is_some() { WriteDetail::OldValue } else { WriteDetail::Number };
-                OpResult::Written(Written { condition_result, number, old: old.into_owned(), detail })
+                let detail = if old.is_some() { WriteDetail::OldValue } else { WriteDetail::NumericResult };
+                OpResult::Written(Written { condition_result, numeric_result: number, old_value: old.into_owned(), detail })
             }
             ReplyForm::Rows(rows, next) => OpResult::Rows { rows: rows.into_owned(), next: next.into_owned() },
             ReplyForm::Counted(keys, next) => OpResult::Counted { keys, next: next.into_owned() },
@@ -475,7 +475,7 @@ mod tests {
         let range = KeyRange { start: "a".into(), end: "z".into() };
         let once = Write {
             id: Some(WriteId::from_hash(*b"0123456789abcdef")),
-            ..write(When::Absent, put(), Millis(9), Number)
+            ..write(When::Absent, put(), Millis(9), NumericResult)
         };
         let keys = |order, is_verifiable| Op::Scan {
             range: range.clone(),
@@ -498,11 +498,11 @@ mod tests {
             (op(When::Always, put(), Forever, Version), b"\x07\x01k\x00\x00\x01v"),
             (op(When::Version(7), Edit::Remove, Forever, Version), b"\x07\x01k\x03\x07\x01"),
             (read(ReadDetail::Ttl), b"\x08\x01k"),
-            (op(When::Always, put(), Forever, Number), b"\x09\x01k\x00\x01\x01v\x01\x00"),
+            (op(When::Always, put(), Forever, NumericResult), b"\x09\x01k\x00\x01\x01v\x01\x00"),
             (op(When::Present, Edit::Keep, Millis(9), OldValue), b"\x09\x01k\x02\x00\x02\x09\x01"),
             (op(When::Absent, Edit::Remove, Forever, OldValue), b"\x09\x01k\x01\x02\x01\x01"),
-            (op(When::Always, Edit::Append("v".into()), Keep, Number), b"\x09\x01k\x00\x03\x01v\x00\x00"),
-            (op(When::Always, Edit::Add(-2), Keep, Number), b"\x09\x01k\x00\x04\x03\x00\x00"),
+            (op(When::Always, Edit::Append("v".into()), Keep, NumericResult), b"\x09\x01k\x00\x03\x01v\x00\x00"),
+            (op(When::Always, Edit::Add(-2), Keep, NumericResult), b"\x09\x01k\x00\x04\x03\x00\x00"),
             (Op::Write(once), b"\x0a\x01k\x01\x00\x01v\x02\x090123456789abcdef"),
             (export(None, true), b"\x0b\x01k\x00\x09"),
         ];
@@ -519,19 +519,19 @@ mod tests {
     fn reply_encodings_match_released_builds() {
         use {DataReply::Done, WriteDetail::*};
         let found = |version, millis_left, detail| {
-            Done(OpResult::Found(Some(Found { value: "v".into(), version, millis_left }), detail))
+            Done(OpResult::Found(Some(FoundValue { value: "v".into(), version, millis_left }), detail))
         };
         let written = |is_done, version, number, old, detail| {
             Done(OpResult::Written(Written {
-                condition_result: ConditionResult { is_done, version },
-                number,
-                old,
+                condition_result: ConditionResult { is_applied: is_done, version },
+                numeric_result: number,
+                old_value: old,
                 detail,
             }))
         };
         let rows = || vec![("k".into(), "v".into())];
         let page =
-            |next, ttls| Done(OpResult::Exported(Exported { rows: rows(), end: "z".into(), next, ttls, stamp: None }));
+            |next, ttls| Done(OpResult::Exported(ExportedPage { rows: rows(), end: "z".into(), next, ttls, ttl_base_unix_millis: None }));
         let replies: [(DataReply, &[u8]); 15] = [
             (found(0, None, ReadDetail::Value), b"\x00\x01\x01v"),
             (Done(OpResult::Found(None, ReadDetail::Value)), b"\x00\x00"),
@@ -545,7 +545,7 @@ mod tests {
             (written(false, Some(7), 0, None, Version), b"\x07\x00\x01\x07"),
             (found(7, Some(9), ReadDetail::Ttl), b"\x08\x01\x07\x01\x09\x01v"),
             (Done(OpResult::Found(None, ReadDetail::Ttl)), b"\x08\x00"),
-            (written(true, Some(7), -2, None, Number), b"\x09\x01\x01\x07\x00\x03"),
+            (written(true, Some(7), -2, None, NumericResult), b"\x09\x01\x01\x07\x00\x03"),
             (written(true, None, 0, Some("v".into()), OldValue), b"\x09\x01\x00\x01\x01v\x00"),
             (page(None, Some(vec![(0, 9)])), b"\x0a\x01\x01k\x01v\x01z\x00\x01\x00\x09"),
         ];
@@ -554,7 +554,7 @@ mod tests {
 
     #[test]
     fn write_id_hash_matches_released_builds() {
-        let id = |edit| write(When::Version(7), edit, Ttl::Millis(9), WriteDetail::Version).once(b"id").id;
+        let id = |edit| write(When::Version(7), edit, Ttl::Millis(9), WriteDetail::Version).with_deduplication_id(b"id").id;
         let hash = |bytes: &[u8]| Some(WriteId::from_hash(xxh3_128(bytes).to_be_bytes()));
         assert_eq!(id(put()), hash(b"\x0b\x02id\x03\x07\x00\x01v\x02\x09"));
         assert_eq!(id(Edit::Remove), hash(b"\x0b\x02id\x03\x07\x01\x02\x09"));
@@ -568,8 +568,8 @@ mod tests {
             for edit in [Edit::Keep, put(), Edit::Remove, Edit::Append("v".into()), Edit::Add(1)] {
                 for ttl in [Ttl::Keep, Ttl::Forever, Ttl::Millis(9)] {
                     let with = |detail| write(when, edit.clone(), ttl, detail);
-                    writes.extend([Done, Version, Number, OldValue].map(with));
-                    writes.extend(Change::of(&edit).map(|_| with(Version).once(b"id")));
+                    writes.extend([AppliedOnly, Version, NumericResult, OldValue].map(with));
+                    writes.extend(Change::of(&edit).map(|_| with(Version).with_deduplication_id(b"id")));
                 }
             }
         }
@@ -578,7 +578,7 @@ mod tests {
             let Ok(Op::Write(got)) = decode(&bytes) else { panic!("{sent:?}") };
             assert_eq!(Write { detail: sent.detail, ..got.clone() }, sent);
             assert!(got.detail >= sent.detail && (got.detail == OldValue) == (sent.detail == OldValue), "{sent:?}");
-            assert!(got.detail > Done || got.when == When::Always, "the reply to {sent:?} has no verdict");
+            assert!(got.detail > AppliedOnly || got.when == When::Always, "the reply to {sent:?} has no verdict");
             assert_eq!(encode(&Op::Write(got)), bytes);
         }
     }

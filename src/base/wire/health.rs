@@ -120,7 +120,7 @@ pub struct Problem {
     /// Milliseconds since the problem began, if known.
     pub since_ms: Option<u64>,
     /// A description of what the cluster is already doing about the problem.
-    pub under_way: String,
+    pub action_under_way: String,
     /// What an administrator should do, or empty if no action is needed.
     pub remedy: String,
 }
@@ -168,7 +168,7 @@ pub struct ProphetHealthView {
     /// The settings of the cluster.
     pub settings: ClusterSettings,
     /// The number of repairs in progress, or `None` while a new leader is still waiting for heartbeats.
-    pub repairs: Option<u64>,
+    pub repairs_in_progress: Option<u64>,
     /// The first shard that cannot be repaired, with the reason.
-    pub blocked: Option<(ShardId, String)>,
+    pub first_unrepairable_shard: Option<(ShardId, String)>,
 }

@@ -78,7 +78,7 @@ pub enum HealthNote {
     ConsoleAddress,
     /// The node ignores other stores because their data directories may be stale copies or have left the cluster. The
     /// message lists the stores and the reasons.
-    IgnoresStores,
+    IgnoresOtherStores,
     /// The node is waiting for a restore from volume snapshots. The message gives the reason.
     RestorePending,
 }
@@ -102,7 +102,7 @@ pub struct StoreHealthReport {
     /// The shards whose local replica is quarantined, in ascending order.
     pub quarantined: Vec<ShardId>,
     /// The stores that share a shard with this store, each with whether messages from it are arriving.
-    pub neighbours: Vec<(StoreId, bool)>,
+    pub neighbour_reachability: Vec<(StoreId, bool)>,
     /// The disk space that is still available for client writes, in bytes.
     pub available: Option<u64>,
 }

@@ -131,11 +131,11 @@ pub struct Write {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteDetail {
     /// Only whether the write was applied.
-    Done,
+    AppliedOnly,
     /// Adds the key's version.
     Version,
     /// Adds the numeric result of the edit, such as the sum of an addition.
-    Number,
+    NumericResult,
     /// Adds the key's old value.
     OldValue,
 }
@@ -143,7 +143,7 @@ pub enum WriteDetail {
 impl Write {
     /// Creates a write without a condition, TTL or id, which requests no details in the result.
     pub fn plain(key: Bytes, edit: Edit) -> Write {
-        Write { key, when: When::Always, edit, ttl: Ttl::Forever, id: None, detail: WriteDetail::Done }
+        Write { key, when: When::Always, edit, ttl: Ttl::Forever, id: None, detail: WriteDetail::AppliedOnly }
     }
 
     /// Returns the name of the operation, for metrics and logs.
@@ -166,7 +166,7 @@ impl Write {
 
 /// The result of a [`Read`] of an existing key. Fields beyond the requested [`ReadDetail`] are zero or `None`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Found {
+pub struct FoundValue {
     /// The key's value.
     pub value: Value,
     /// The key's version, as in [`Versioned::version`].
@@ -181,9 +181,9 @@ pub struct Written {
     /// Whether the condition held, and the version of the key.
     pub condition_result: ConditionResult,
     /// The numeric result of the edit, as returned by [`Edit::apply`].
-    pub number: i64,
+    pub numeric_result: i64,
     /// The value before the write, if the key existed.
-    pub old: Option<Value>,
+    pub old_value: Option<Value>,
     /// Which of the fields are filled in. This only selects the wire encoding, and may differ from the requested level,
     /// so callers should rely on the level that they requested.
     pub detail: WriteDetail,
@@ -192,10 +192,10 @@ pub struct Written {
 impl Written {
     /// The result of a plain write, and of a split.
     pub const DONE: Written = Written {
-        condition_result: ConditionResult { is_done: true, version: None },
-        number: 0,
-        old: None,
-        detail: WriteDetail::Done,
+        condition_result: ConditionResult { is_applied: true, version: None },
+        numeric_result: 0,
+        old_value: None,
+        detail: WriteDetail::AppliedOnly,
     };
 }
 
@@ -203,7 +203,7 @@ impl Written {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConditionResult {
     /// Whether the condition held, and the change was made.
-    pub is_done: bool,
+    pub is_applied: bool,
     /// The key's version after the write, or `None` if the key does not exist.
     pub version: Option<u64>,
 }
@@ -215,5 +215,5 @@ pub enum RecentWrite {
     Id(WriteId, ConditionResult),
     /// Notes that the key's row was full, so that the id of a write was recorded in one of the key's overflow
     /// [rows](WriteId::bucket).
-    Spill,
+    OverflowedToBucket,
 }

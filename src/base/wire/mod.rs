@@ -44,7 +44,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use activity::{Activity, HotKey, SplitOrMergeCommand};
-pub use cluster_knowledge::{ClusterKnowledge, Inventory, Policy};
+pub use cluster_knowledge::{ClusterKnowledge, Inventory, ClusterPolicy};
 pub(crate) use codec::strip_version;
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use condition::{NodeCondition, SlowCause, SlowStore};
@@ -53,7 +53,7 @@ pub use consistent_snapshot::{
     ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
     ConsistentSnapshotStep, InvalidSnapshotId, ShardViewRevision, ShardViewTime, SharedSnapshot,
 };
-pub use data::{DataReply, DataRequest, Exported, Op, OpResult, PinnedViewId, ScanDetail, TimedValue};
+pub use data::{DataReply, DataRequest, ExportedPage, Op, OpResult, PinnedViewId, ScanDetail, TimedValue};
 pub use disk::{DiskReply, DiskReport, DiskRequest, Fullness, LockPage, RepairState, ReplicaHashes, Verification};
 pub use edit::{Edit, parse_integer};
 pub use forward::{Forward, Forwarded};
@@ -62,23 +62,23 @@ pub use goodbye::Goodbye;
 pub use health::{Health, Problem, ProblemCode, ProphetHealthView, Severity};
 pub use health_report::{HealthNote, HealthReport, StoreHealthReport};
 pub use key::{
-    ConditionResult, Found, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteDetail, Written,
+    ConditionResult, FoundValue, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteDetail, Written,
 };
 pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
 pub use op_error::OpError;
-pub use program::{Change, KEYS_MAX, KeyUse, LARGE_KEYS_MAX, Program, ProgramResult, Slot, Step, StepResult, Test};
+pub use program::{Change, KEYS_MAX, KeyUse, REDIS_TXN_KEYS_MAX, Program, ProgramResult, KeyEvaluationState, Step, StepResult, Test};
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorCommand, OperatorInfo,
-    OperatorOutcome, OrphanedKeysServed, ProphetRefusal, ProphetReply, ProphetRequest, Recovery, ShardHeartbeat,
+    OperatorOutcome, OrphanedKeysServedElsewhere, ProphetRefusal, ProphetReply, ProphetRequest, Recovery, ShardHeartbeat,
     ShardStep, StoreHeartbeat, StoreHeartbeatResponse,
 };
 pub use range::{FrozenShard, RangeOp, RangeReply};
-pub use refusal::{BusyKey, Refusal, RefusalCause, StaleNumber};
-pub use replay::{Replay, RetryRecord};
+pub use refusal::{BusyKey, Refusal, RefusalCause, StaleSequenceNumber};
+pub use replay::{StoredTxnResults, RetryRecord};
 pub use restore::{RestoreLoss, RestorePlan, RestoreQuery, RestoreQueryReply, RestoreReport};
 pub use shared::ZeroCopyGuard;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
-pub use telemetry::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage};
+pub use telemetry::{EventKind, LoadSample, Record, RecordContent, RunId, RunInfo, TelemetryCursor, TelemetryPage};
 pub use top::{ShardLoad, SlowAttempts, SlowRequest, Top, TopEntry};
 pub use traffic::Traffic;
 pub use txn::{Effect, LockOwner, LockRequest, LongLock, ObservedKey, Settlements, TxnId, TxnOp, TxnReply};
@@ -139,9 +139,9 @@ pub enum Body {
     /// Acknowledges a chunk of a raft snapshot.
     ChunkAck(SnapshotAck),
     /// Notifies a replica that it was removed.
-    Removed(Removal),
+    Removed(RemovalNotice),
     /// A store-level heartbeat, which replaces the raft heartbeats of all quiesced groups on the sending store.
-    Alive {
+    StoreAlive {
         /// Shards that the heartbeat does not cover: both stores have a replica, but the sender's is out of service.
         excluded_shards: Vec<ShardId>,
     },
@@ -177,7 +177,7 @@ pub enum Body {
     MemberReplaced(ReplicaId),
     /// A store-level heartbeat like [`Self::Alive`] that also carries the sender's wall clock. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    AliveAt {
+    AliveWithWallClock {
         /// Shards that the heartbeat does not cover: both stores have a replica, but the sender's is out of service.
         excluded_shards: Vec<ShardId>,
         /// The sender's wall clock, in milliseconds since the Unix epoch.
@@ -234,7 +234,7 @@ impl std::fmt::Debug for EtcdMessage {
 /// Notice that a replica was removed from its shard. Applies only to this replica id, and only if `epoch` is newer than
 /// the replica's own epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Removal {
+pub struct RemovalNotice {
     /// The shard from which the replica was removed.
     pub shard: ShardId,
     /// The removed replica.
@@ -288,13 +288,13 @@ pub enum Request {
     /// Polls a store for changes to watched keys.
     Poll(Box<Poll>),
     /// Resolves a Redis `SCAN` cursor to its key, on the node that issued the cursor.
-    ScanCursor(u64),
+    ResolveScanCursor(u64),
     /// Checks whether a store's node recognizes the issuer of a watch resume token, which is one run of some node.
     KnowsWatchTokenIssuer(u64),
     /// A request about a store's disk, such as for a copy of a corrupt value or for a scrub.
     Disk(DiskRequest),
     /// Requests the busiest users, client addresses and keys of a store's node, and its slow requests.
-    Top,
+    TopUsage,
     /// A request of the etcd layer to its counterpart on another store's node.
     Etcd(EtcdMessage),
     /// Requests the load samples and events that the sender does not have yet.
@@ -368,7 +368,7 @@ pub enum Response {
     DataDirVersion(Option<DataDirVersion>),
     /// Response to [`Request::GetDataDirVersion`] if an administrator has declared the requester's store lost, and its
     /// shards have continued without it.
-    GivenUp,
+    RequesterDeclaredLost,
     /// Response to [`Request::HealthReport`].
     HealthReport(Box<HealthReport>),
     /// Response to [`Request::Ping`].

@@ -104,7 +104,7 @@ pub enum EtcdPort {
     /// The node does not serve etcd clients.
     Closed,
     /// The node serves etcd clients at this URL.
-    At(String),
+    ServedAt(String),
 }
 
 impl StoreInfo {
@@ -121,7 +121,7 @@ impl StoreInfo {
 
     /// Returns the newest cluster version that the node's build supports, even while `hold-upgrade` makes it report an
     /// older one.
-    pub fn actual_build(&self) -> ClusterVersion {
+    pub fn newest_supported_version(&self) -> ClusterVersion {
         self.held_build.unwrap_or(self.build)
     }
 

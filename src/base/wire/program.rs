@@ -6,16 +6,16 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Edit, Found, OpError, Ttl, When, WriteId, encode, encoded_bytes, shared};
+use super::{Edit, FoundValue, OpError, Ttl, When, WriteId, encode, encoded_bytes, shared};
 
 /// Maximum number of keys in a transaction, and in one request that reads, locks or releases keys.
 pub const KEYS_MAX: usize = 1024;
 /// Maximum number of keys in a Redis transaction, from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on. No Redis
 /// command can have more arguments than this.
-pub const LARGE_KEYS_MAX: usize = 65_536;
+pub const REDIS_TXN_KEYS_MAX: usize = 65_536;
 /// Limits the bytes that a program's steps may copy to this multiple of the maximum value size, or of 1 MiB if that is
 /// larger.
-const COPY_FACTOR_MAX: u64 = 4;
+const COPY_LIMIT_VALUE_SIZE_FACTOR: u64 = 4;
 
 /// An if-then-else transaction, which takes effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,7 +117,7 @@ pub struct ProgramResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StepResult {
     /// The result of a get, or `None` if the key does not exist.
-    Found(Option<Found>),
+    Found(Option<FoundValue>),
     /// The result of a write or a copy.
     Written {
         /// Whether the key existed before the step. For a copy, this refers to the source key.
@@ -130,11 +130,11 @@ pub enum StepResult {
 }
 
 /// The working state of one key while a [`Program`] is evaluated.
-pub struct Slot {
+pub struct KeyEvaluationState {
     /// The key that the slot tracks.
     pub key: Bytes,
     /// The key's current value, or `None` if the key does not exist.
-    pub found: Option<Found>,
+    pub found: Option<FoundValue>,
     /// The version that the key gets if the program writes it.
     pub next_version: u64,
     /// The net change of the steps that have written the key so far.
@@ -142,7 +142,7 @@ pub struct Slot {
 }
 
 /// Returns the slot of `key`. The slots must be sorted by key, and must include `key`.
-fn slot<'a>(slots: &'a mut [Slot], key: &Bytes) -> &'a mut Slot {
+fn slot<'a>(slots: &'a mut [KeyEvaluationState], key: &Bytes) -> &'a mut KeyEvaluationState {
     &mut slots[slots.binary_search_by(|slot| slot.key.cmp(key)).expect("key has no slot")]
 }
 
@@ -229,7 +229,7 @@ impl Program {
     /// Returns, for each of the sorted `keys`, how many bytes of the encoded program follow the last write to that key.
     /// The WAL uses these offsets to refer to a value inside the raft entry instead of storing it twice. `is_then` is
     /// true if the `then` branch ran, and false for `otherwise`.
-    pub fn bytes_after(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<usize, 8> {
+    pub fn encoded_bytes_after_writes(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<usize, 8> {
         let (steps, mut later) =
             if is_then { (&self.then, encoded_bytes(&self.otherwise)) } else { (&self.otherwise, 0) };
         let mut after = SmallVec::<Option<usize>, 8>::from_iter(std::iter::repeat_n(None, keys.len()));
@@ -245,7 +245,7 @@ impl Program {
     }
 
     /// Returns whether the program may write a value that is larger than the program itself, by a copy or an append.
-    pub fn may_copy(&self) -> bool {
+    pub fn may_copy_or_append(&self) -> bool {
         self.steps().any(|step| matches!(step, Step::Copy { .. } | Step::Write(_, Edit::Append(_), _)))
     }
 
@@ -262,13 +262,13 @@ impl Program {
 
     /// Evaluates the program on `slots`, which must have one slot for each of [`Self::keys`]. After an error, the slots
     /// must be discarded.
-    pub fn evaluate(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<ProgramResult, OpError> {
+    pub fn evaluate(&self, slots: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<ProgramResult, OpError> {
         let conditions_held = self.conditions.iter().all(|(key, test)| test.holds(slot(slots, key).found.as_ref()));
         let steps = if conditions_held { &self.then } else { &self.otherwise };
         let mut results = Vec::with_capacity(steps.len());
         // Limit the total bytes copied: a few short steps could otherwise copy a large value many times.
         let mut copied_bytes = 0;
-        let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPY_FACTOR_MAX);
+        let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPY_LIMIT_VALUE_SIZE_FACTOR);
         for (index, step) in steps.iter().enumerate() {
             let result = step.run(slots, value_bytes_max);
             results.push(result.map_err(|reason| OpError::Step { number: index + 1, reason: Box::new(reason) })?);
@@ -284,7 +284,7 @@ impl Program {
 }
 
 impl Test {
-    fn holds(&self, found: Option<&Found>) -> bool {
+    fn holds(&self, found: Option<&FoundValue>) -> bool {
         match self {
             Test::When(when) => when.holds(found.map(|found| found.version)),
             Test::Value(value) => found.is_some_and(|found| found.value == *value),
@@ -301,12 +301,12 @@ impl Step {
         }
     }
 
-    fn run(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<StepResult, OpError> {
+    fn run(&self, slots: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<StepResult, OpError> {
         let (key, edit, ttl, is_copy) = match self {
             Step::Get(key) => return Ok(StepResult::Found(slot(slots, key).found.clone())),
             Step::Write(key, edit, ttl) => (key, edit.clone(), *ttl, false),
             Step::Copy { from, to } => {
-                let Some(Found { value, millis_left, .. }) = slot(slots, from).found.clone() else {
+                let Some(FoundValue { value, millis_left, .. }) = slot(slots, from).found.clone() else {
                     let version = slot(slots, to).found.as_ref().map(|found| found.version);
                     return Ok(StepResult::Written { existed: false, version, number: 0 });
                 };
@@ -329,7 +329,7 @@ impl Step {
         };
         let before = slot.found.take().and_then(|found| found.millis_left);
         let millis_left = if ttl == Ttl::Keep { before } else { ttl.millis() };
-        slot.found = value.clone().map(|value| Found { value, version: slot.next_version, millis_left });
+        slot.found = value.clone().map(|value| FoundValue { value, version: slot.next_version, millis_left });
         slot.change = Some(match value {
             None => Change::Remove,
             Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::Keep(ttl),
@@ -350,9 +350,9 @@ mod tests {
         conditions: Vec<(Bytes, Test)>,
         then: Vec<Step>,
     ) -> Result<(ProgramResult, BTreeMap<Bytes, Change>), OpError> {
-        let a = Some(Found { value: "1".into(), version: 3, millis_left: Some(5) });
+        let a = Some(FoundValue { value: "1".into(), version: 3, millis_left: Some(5) });
         let mut slots =
-            [("a", a), ("b", None)].map(|(key, found)| Slot { key: key.into(), found, next_version: 9, change: None });
+            [("a", a), ("b", None)].map(|(key, found)| KeyEvaluationState { key: key.into(), found, next_version: 9, change: None });
         let result =
             Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(&mut slots, 2 << 20)?;
         Ok((result, slots.into_iter().filter_map(|slot| Some((slot.key, slot.change?))).collect()))

@@ -12,7 +12,7 @@ use crate::{
 };
 
 use super::{
-    Activity, ClusterKnowledge, Health, HotKey, MemberInfo, Policy, ProphetHealthView, Removal, SplitOrMergeCommand,
+    Activity, ClusterKnowledge, Health, HotKey, MemberInfo, ClusterPolicy, ProphetHealthView, RemovalNotice, SplitOrMergeCommand,
     StoreInfo,
 };
 
@@ -53,7 +53,7 @@ impl LeaderlessReplica {
 /// A part of an orphaned range (rows that a store has kept from a former replica) that a live shard serves. The shard's
 /// leader has reported these keys since Prophet learned of the range, which proves that another copy exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OrphanedKeysServed {
+pub struct OrphanedKeysServedElsewhere {
     /// The former replica whose rows the store has kept.
     pub replica: ReplicaId,
     /// The part of the kept rows that a live shard serves.
@@ -135,7 +135,7 @@ pub enum ProphetRequest {
     /// Unused. Kept because postcard numbers variants by position.
     Health,
     /// Requests the term and index of the last log entry from a member that knows no leader.
-    LogEnd,
+    LastLogPosition,
     /// Unused. Kept because postcard numbers variants by position.
     ContinueAlone(Vec<String>),
     /// Lists all users. The response omits them if the sender's list is current.
@@ -157,10 +157,10 @@ pub enum ProphetRequest {
     },
     /// Requests a Prophet member's copy of the cluster metadata, even if the member is not the leader. The response
     /// includes the stores that have contacted that member while searching for a leader.
-    Knowledge,
+    ClusterKnowledge,
     /// Makes a leaderless member continue as Prophet's only member, because the majority was on the `lost` nodes. The
     /// member first adopts the metadata that it has missed.
-    CatchUpAndContinueAlone {
+    CatchUpAndBecomeSoleMember {
         /// The names of the lost nodes.
         lost: Vec<String>,
         /// The merged metadata of all surviving nodes.
@@ -190,7 +190,7 @@ pub enum ProphetRequest {
     LastRestorePoint,
     /// Raises [`ClusterSettings::first_generation`], so that a cluster restored from a backup does not reuse key
     /// versions. Requires [`ClusterVersion::SAFE_DEFAULTS`].
-    RaiseGeneration(u64),
+    RaiseKeyVersionGeneration(u64),
 }
 
 impl ProphetRequest {
@@ -221,7 +221,7 @@ pub enum ProphetRefusal {
     /// An administrator has removed the store that sent the heartbeat.
     StoreRemoved,
     /// The key in [`ProphetRequest::MayMerge`] lies inside a shard rather than at a shard boundary.
-    NoBoundary,
+    KeyIsNotShardBoundary,
 }
 
 /// Prophet's response to a [`ProphetRequest`].
@@ -239,7 +239,7 @@ pub enum ProphetReply {
         version: ClusterVersion,
     },
     /// Response to [`ProphetRequest::StoreHeartbeat`].
-    Store(StoreHeartbeatResponse),
+    StoreHeartbeat(StoreHeartbeatResponse),
     /// Response to [`ProphetRequest::ShardHeartbeats`].
     Shards {
         /// The operator steps to execute on the shards that the store leads.
@@ -270,7 +270,7 @@ pub enum ProphetReply {
         replicas: Vec<ReplicaId>,
     },
     /// Response to [`ProphetRequest::Membership`]: the replicas that were removed.
-    Removed(Vec<Removal>),
+    Removed(Vec<RemovalNotice>),
     /// Response to an administrator's command: Prophet has accepted the change and starts to carry it out.
     Accepted,
     /// Response to [`ProphetRequest::Settings`].
@@ -287,7 +287,7 @@ pub enum ProphetReply {
         total: u64,
     },
     /// Response to [`ProphetRequest::Explain`]: the explanation, as a list of sentences.
-    Explained(Vec<String>),
+    ShardExplanation(Vec<String>),
     /// Unused. Kept because postcard numbers variants by position.
     Health(Health),
     /// Response to [`ProphetRequest::LogEnd`]: the term and index of the last log entry.
@@ -303,11 +303,11 @@ pub enum ProphetReply {
     /// Response to [`ProphetRequest::HealthView`].
     HealthView(Box<ProphetHealthView>),
     /// Response to [`ProphetRequest::Policy`], with `None` if the sender's copy is current.
-    Policy(Option<Box<Policy>>),
+    Policy(Option<Box<ClusterPolicy>>),
     /// Response to [`ProphetRequest::Knowledge`].
-    Knowledge(Box<ClusterKnowledge>),
+    ClusterKnowledge(Box<ClusterKnowledge>),
     /// Response to [`ProphetRequest::Activity`]: the splits and merges that the store should execute.
-    Boundaries(Vec<SplitOrMergeCommand>),
+    SplitsAndMerges(Vec<SplitOrMergeCommand>),
     /// Response to [`ProphetRequest::HotKeys`], hottest key first.
     HotKeys(Vec<HotKey>),
     /// Response to [`ProphetRequest::SlowStores`].
@@ -317,7 +317,7 @@ pub enum ProphetReply {
     LastBackup(Option<u64>),
     /// Response to [`ProphetRequest::StoreHeartbeatWithOrphans`] if live shards serve some of the keys that the store
     /// has kept from former replicas.
-    StoreWithServedKeys(StoreHeartbeatResponse, Vec<OrphanedKeysServed>),
+    StoreWithServedOrphans(StoreHeartbeatResponse, Vec<OrphanedKeysServedElsewhere>),
     /// A rejection like [`Self::Refused`], with a cause that the sender can match on.
     RefusedWithCause(ProphetRefusal, String),
 }
@@ -330,9 +330,9 @@ impl ProphetReply {
     }
 
     /// Returns the rejection of a merge at a key that lies inside `shard`.
-    pub fn no_boundary(shard: ShardId) -> ProphetReply {
+    pub fn key_is_not_boundary(shard: ShardId) -> ProphetReply {
         let text = format!("key: no border between two shards lies at this key, which is inside {shard}");
-        ProphetReply::RefusedWithCause(ProphetRefusal::NoBoundary, text)
+        ProphetReply::RefusedWithCause(ProphetRefusal::KeyIsNotShardBoundary, text)
     }
 }
 
@@ -344,7 +344,7 @@ pub struct StoreHeartbeatResponse {
     /// All Prophet members.
     pub members: Vec<MemberInfo>,
     /// The shards whose first replica this store must create. No store has reported them yet.
-    pub create: Vec<Shard>,
+    pub shards_to_create: Vec<Shard>,
     /// The recoveries from quorum loss that this store must execute. No store has reported the recovered shards yet.
     pub recover: Vec<Recovery>,
     /// Shards that have lost their quorum and may have data on this store. The store's next heartbeat reports whether
@@ -353,7 +353,7 @@ pub struct StoreHeartbeatResponse {
     /// The version of the cluster.
     pub version: ClusterVersion,
     /// The cluster version to which the store must raise its data directory. All builds in the cluster support it.
-    pub data_dir_version: ClusterVersion,
+    pub target_data_dir_version: ClusterVersion,
     /// The cluster settings, which determine the store's heartbeat intervals and shard capacity.
     pub settings: Box<ClusterSettings>,
 }
@@ -374,7 +374,7 @@ pub struct OperatorCommand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShardStep {
     /// Adds a learner, or promotes a learner to voter.
-    Put(Peer),
+    PutPeer(Peer),
     /// Removes a replica.
     Remove(Peer),
     /// Transfers the leadership to this voter.
@@ -423,7 +423,7 @@ pub struct OperatorInfo {
     /// A description of each of the operator's steps.
     pub steps: Vec<String>,
     /// The number of completed steps.
-    pub done: u32,
+    pub completed_steps: u32,
     /// The reason why the operator was started.
     pub reason: String,
     /// A description of how the operator finished, or empty while it is running.
@@ -434,7 +434,7 @@ pub struct OperatorInfo {
     pub end: Option<OperatorOutcome>,
 }
 
-crate::tagged_fields!(OperatorInfo { untagged: [shard, kind, steps, done, reason, outcome, age_ms], 1 => end });
+crate::tagged_fields!(OperatorInfo { untagged: [shard, kind, steps, completed_steps, reason, outcome, age_ms], 1 => end });
 
 /// The ways in which an operator can finish. Client programs see the variant names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::EnumString)]

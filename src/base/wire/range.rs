@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Found, Span};
+use super::{FoundValue, Span};
 use crate::types::KeyRange;
 
 /// An operation on a key range or a shard boundary, routed to the shard that contains its first key.
@@ -43,7 +43,7 @@ pub enum RangeOp {
     },
     /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeReply::Part) are unchanged since the
     /// page's revision. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    Check(Span),
+    CheckUnchanged(Span),
 }
 
 /// A shard that accepts no more writes because it is being merged, with all the state that its left neighbour needs to
@@ -51,7 +51,7 @@ pub enum RangeOp {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FrozenShard {
     /// The encoded row of the shard's state machine.
-    pub machine: Bytes,
+    pub encoded_state_machine: Bytes,
     /// The shard's keys and stored rows, in ascending key order.
     pub rows: Vec<(Bytes, Bytes)>,
 }
@@ -62,7 +62,7 @@ impl FrozenShard {
 
     /// Returns the total size of the state machine row, the keys and the rows, in bytes.
     pub fn bytes(&self) -> usize {
-        self.machine.len() + self.rows.iter().map(|(key, row)| key.len() + row.len()).sum::<usize>()
+        self.encoded_state_machine.len() + self.rows.iter().map(|(key, row)| key.len() + row.len()).sum::<usize>()
     }
 }
 
@@ -70,12 +70,12 @@ impl RangeOp {
     /// The highest generation (the high bits of a key's version) that a restore from a backup may set. Each recovery
     /// from quorum loss starts a new generation, so the limit leaves room for as many recoveries again before versions
     /// need all 64 bits.
-    pub const GENERATION_MAX: u64 = 1 << 18;
+    pub const KEY_VERSION_GENERATION_MAX: u64 = 1 << 18;
 
     /// Returns the key by which the operation is routed.
     pub fn key(&self) -> &[u8] {
         match self {
-            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::Check(Span { range, .. }) => &range.start,
+            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::CheckUnchanged(Span { range, .. }) => &range.start,
             RangeOp::Merge(key) | RangeOp::Absorb { via: key, .. } | RangeOp::RaiseGeneration { key, .. } => key,
         }
     }
@@ -87,19 +87,19 @@ impl RangeOp {
             RangeOp::Delete(_) => "delete_range",
             RangeOp::Merge(_) | RangeOp::Absorb { .. } => "merge",
             RangeOp::RaiseGeneration { .. } => "raise_generation",
-            RangeOp::Check(_) => "scan",
+            RangeOp::CheckUnchanged(_) => "scan",
         }
     }
 
     /// Returns whether the operation is read-only.
     pub fn is_read(&self) -> bool {
-        matches!(self, RangeOp::List { .. } | RangeOp::Check(_))
+        matches!(self, RangeOp::List { .. } | RangeOp::CheckUnchanged(_))
     }
 
     /// Returns the total size of the operation's keys and rows, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
-            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::Check(Span { range, .. }) => {
+            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::CheckUnchanged(Span { range, .. }) => {
                 range.start.len() + range.end.len()
             }
             RangeOp::Merge(key) | RangeOp::RaiseGeneration { key, .. } => key.len(),
@@ -114,7 +114,7 @@ pub enum RangeReply {
     /// A page of a listing, which contains all keys up to `next` or to the end of the range.
     Listed {
         /// The rows, in ascending key order.
-        rows: Vec<(Bytes, Found)>,
+        rows: Vec<(Bytes, FoundValue)>,
         /// The start key of the next page, or `None` at the end of the range.
         next: Option<Bytes>,
         /// The revision at which the rows were read.
@@ -125,15 +125,15 @@ pub enum RangeReply {
     /// The sender must repeat the request at this key, which lies in a later shard. A range deletion has deleted the
     /// keys before it. A merge finds the left neighbour of the frozen shard further right. A descending scan has to
     /// start there.
-    Next(Bytes),
+    ContinueAt(Bytes),
     /// The keys before this key have been deleted, but this key is locked. The sender must delete it separately, which
     /// waits for the lock, and then resume the range deletion after it.
     Locked(Bytes),
     /// The frozen shard has been absorbed, but some replica of the absorbing shard may not have its rows yet.
-    Unconfirmed,
+    MergeUnconfirmed,
     /// A page of a scan, with its revision. A scan over several pages uses the revision to verify that the page has not
     /// changed while the others were read. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    Part {
+    ScanPageWithRevision {
         /// The keys and values, in scan order.
         rows: Vec<(Bytes, Bytes)>,
         /// The position of the next page, or `None` at the end of the range.
@@ -145,7 +145,7 @@ pub enum RangeReply {
         ends_at_lock: bool,
     },
     /// Response to [`RangeOp::Check`]. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    Checked {
+    ChangeCheckResult {
         /// Whether the keys are known to be unchanged. False if a transaction may be writing one of them, or if the
         /// replica cannot determine it.
         is_unchanged: bool,

@@ -44,11 +44,11 @@ pub enum RefusalCause {
     /// A transaction held a lock on the key for as long as the request could wait.
     Locked,
     /// No replica has an intact copy of a value that the request needs.
-    Lost,
+    ValueLost,
     /// A disk has no space for the write.
     DiskFull,
     /// The shard may already have executed this sequence number of the client session.
-    StaleNumber(StaleNumber),
+    StaleNumber(StaleSequenceNumber),
     /// The same `Idempotency-Key` was already used for a different request on this key. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     IdempotencyKeyReused,
@@ -56,25 +56,25 @@ pub enum RefusalCause {
 
 /// Details of a rejected session sequence number, which the shard may already have executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StaleNumber {
+pub struct StaleSequenceNumber {
     /// The lowest sequence number that the shard would have accepted.
-    pub next: u64,
+    pub StaleSequenceNumber: u64,
 }
 
 /// Details of a write that was rejected because the key temporarily cannot record its `Idempotency-Key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BusyKey {
     /// The number of seconds to wait before the key can record the id.
-    pub seconds: u64,
+    pub retry_after_seconds: u64,
 }
 
-impl fmt::Display for StaleNumber {
+impl fmt::Display for StaleSequenceNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
             "client-session: this attempt changed nothing, since its number is acknowledged, expired or that of another \
              request; the next valid number is {}",
-            self.next
+            self.StaleSequenceNumber
         )
     }
 }
@@ -85,7 +85,7 @@ impl fmt::Display for BusyKey {
             f,
             "the key cannot record this Idempotency-Key for another {} s, since it has too many, or a split has separated it \
              from them; a Client-Session has no such limit",
-            self.seconds
+            self.retry_after_seconds
         )
     }
 }
@@ -168,7 +168,7 @@ impl fmt::Display for Refusal {
             Overloaded => write!(f, "overloaded: {text}"),
             DiskFull => write!(f, "disk full: {text}"),
             Unavailable => write!(f, "not available: {text}"),
-            Invalid | StaleNumber(_) | KeyIsBusy(_) | Lost => f.write_str(text),
+            Invalid | StaleNumber(_) | KeyIsBusy(_) | ValueLost => f.write_str(text),
             IdempotencyKeyReused => f.write_str(
                 "this Idempotency-Key was used for a different request within the last ten minutes. Retry with the \
                  original request, or use a new Idempotency-Key for a new write",

@@ -7,17 +7,17 @@ use super::{Program, ProgramResult, StepResult, WriteId, decode, encode, encoded
 
 /// The encoded results of a transaction, together with its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replay(Bytes);
+pub struct StoredTxnResults(Bytes);
 
-impl Replay {
+impl StoredTxnResults {
     /// Maximum encoded size of stored results, in bytes. Larger results are not stored.
     pub const BYTES_MAX: usize = 16 << 10;
 
     /// Encodes the results of `program`. Returns `None` if there are none, or if they exceed [`Self::BYTES_MAX`].
-    pub fn new(program: &Program, result: &ProgramResult) -> Option<Replay> {
+    pub fn new(program: &Program, result: &ProgramResult) -> Option<StoredTxnResults> {
         let uses = program.sorted_uses();
         let content = (Vec::from_iter(uses.iter().map(|(key, _)| key)), result.results.as_ref()?);
-        (encoded_bytes(&content) <= Replay::BYTES_MAX).then(|| Replay(encode(&content).into()))
+        (encoded_bytes(&content) <= StoredTxnResults::BYTES_MAX).then(|| StoredTxnResults(encode(&content).into()))
     }
 
     /// Returns the stored results, but only if `program` has the same keys. The shard looks results up by a hash that a
@@ -41,22 +41,22 @@ pub enum RetryRecord {
     /// Record nothing.
     Nothing,
     /// Record the transaction's id, and whether its conditions held.
-    Branch(WriteId, bool),
+    ConditionOutcome(WriteId, bool),
     /// Record the transaction's id, whether its conditions held, and its results.
-    Results(WriteId, bool, Replay),
+    Results(WriteId, bool, StoredTxnResults),
 }
 
 impl RetryRecord {
     /// Returns the transaction's id and whether its conditions held, unless nothing is to be recorded.
-    pub fn branch(&self) -> Option<(WriteId, bool)> {
+    pub fn id_and_branch_taken(&self) -> Option<(WriteId, bool)> {
         match *self {
             RetryRecord::Nothing => None,
-            RetryRecord::Branch(id, is_then) | RetryRecord::Results(id, is_then, _) => Some((id, is_then)),
+            RetryRecord::ConditionOutcome(id, is_then) | RetryRecord::Results(id, is_then, _) => Some((id, is_then)),
         }
     }
 
     /// Returns the results to record, if any.
-    pub fn replay(&self) -> Option<&Replay> {
+    pub fn replay(&self) -> Option<&StoredTxnResults> {
         if let RetryRecord::Results(.., replay) = self { Some(replay) } else { None }
     }
 }
@@ -64,25 +64,25 @@ impl RetryRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{Found, Step};
+    use crate::wire::{FoundValue, Step};
 
     #[test]
     fn results_are_replayed_up_to_their_limit_and_only_for_the_same_keys() {
         let get = |key: &'static str| Program { then: vec![Step::Get(key.into())], ..Program::default() };
         let found =
-            |bytes| Some(Found { value: vec![0; bytes].into(), version: u64::MAX, millis_left: Some(u64::MAX) });
+            |bytes| Some(FoundValue { value: vec![0; bytes].into(), version: u64::MAX, millis_left: Some(u64::MAX) });
         let ran = |bytes| ProgramResult { conditions_held: true, results: Some(vec![StepResult::Found(found(bytes))]) };
-        let longest = ran(Replay::BYTES_MAX - 33);
-        let replay = Replay::new(&get("a"), &longest).unwrap();
+        let longest = ran(StoredTxnResults::BYTES_MAX - 33);
+        let replay = StoredTxnResults::new(&get("a"), &longest).unwrap();
         assert_eq!((replay.results(&get("a")), replay.results(&get("b"))), (longest.results, None));
-        assert_eq!(Replay::new(&get("a"), &ran(Replay::BYTES_MAX)), None);
+        assert_eq!(StoredTxnResults::new(&get("a"), &ran(StoredTxnResults::BYTES_MAX)), None);
     }
 
     #[test]
     fn retry_record_without_results_encodes_like_an_option() {
         let id = Program::default().id(b"name");
         assert_eq!(
-            encode(&(RetryRecord::Nothing, RetryRecord::Branch(id, true))),
+            encode(&(RetryRecord::Nothing, RetryRecord::ConditionOutcome(id, true))),
             encode(&(None::<()>, Some((id, true))))
         );
     }

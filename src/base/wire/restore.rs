@@ -24,7 +24,7 @@ pub enum RestoreQueryReply {
     /// The responding node is waiting for the same restore.
     Waiting(Box<RestoreReport>),
     /// The responding store has already adopted this plan for the restore.
-    Decided(StoreId, Box<RestorePlan>),
+    PlanDecided(StoreId, Box<RestorePlan>),
     /// The responding store has already been started with this restore name, in an earlier restore or at its own first
     /// start, and ignores it from then on.
     NameAlreadyUsed(StoreId),
@@ -43,11 +43,11 @@ pub struct RestoreReport {
     /// The stores, cluster version, users and settings recorded in the data directory.
     pub knowledge: ClusterKnowledge,
     /// A value that Prophet's id counter had reached, according to the data directory.
-    pub last_id: u64,
+    pub last_allocated_id: u64,
     /// The stores that have queried this node, with their current addresses.
-    pub callers: Vec<StoreInfo>,
+    pub querying_stores: Vec<StoreInfo>,
     /// The stores that an administrator has declared lost.
-    pub given_up: BTreeSet<StoreId>,
+    pub stores_declared_lost: BTreeSet<StoreId>,
     /// The data losses that an administrator has accepted.
     pub accepted_losses: Vec<RestoreLoss>,
 }
@@ -58,7 +58,7 @@ pub struct RestoreLoss {
     /// The affected key range.
     pub range: KeyRange,
     /// Whether no data directory contains the range, so that it starts empty.
-    pub is_empty: bool,
+    pub is_entirely_lost: bool,
 }
 
 /// The plan that the nodes agree on to start a restore from volume snapshots.

@@ -48,14 +48,14 @@ pub struct Record {
     /// The time of the event or the end of the sample, in milliseconds on the clock of [`TelemetryPage::now`].
     pub at: i64,
     /// The sample or the event.
-    pub content: Recorded,
+    pub content: RecordContent,
 }
 
 /// The content of a [`Record`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Recorded {
+pub enum RecordContent {
     /// A periodic sample of the node's load.
-    Sample(LoadSample),
+    RecordContent(LoadSample),
     /// An event for the console's timeline, with a message for administrators.
     Event(EventKind, String),
 }
@@ -66,7 +66,7 @@ pub struct LoadSample {
     /// The time since the previous sample, in milliseconds.
     pub window_ms: u32,
     /// The number of requests in each bucket of the latency histogram. Trailing empty buckets are omitted.
-    pub requests: Vec<u32>,
+    pub requests_by_latency_bucket: Vec<u32>,
     /// The number of requests that were rejected or had an unknown outcome.
     pub errors: u32,
     /// The CPU time that the process used during the sample, in milliseconds.
@@ -89,7 +89,7 @@ pub enum EventKind {
     /// An operator is moving a replica or a leader, for a reason other than repair.
     Move,
     /// Any other decision by Prophet, such as marking a node as slow or down.
-    Decision,
+    ProphetDecision,
     /// An administrator has issued a command.
     Command,
     /// An outage of shards has begun or ended.
@@ -108,7 +108,7 @@ impl EventKind {
             EventKind::Election => "election",
             EventKind::Repair => "repair",
             EventKind::Move => "move",
-            EventKind::Decision => "decision",
+            EventKind::ProphetDecision => "decision",
             EventKind::Command => "command",
             EventKind::Outage => "outage",
             EventKind::Split => "split",

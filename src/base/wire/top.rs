@@ -13,7 +13,7 @@ pub struct Top {
     /// The period over which the requests were counted.
     pub window: Duration,
     /// Three lists, of the busiest users, client addresses and keys. Each has the top entries by requests and by bytes.
-    pub busiest: [Vec<TopEntry>; 3],
+    pub busiest_users_addresses_keys: [Vec<TopEntry>; 3],
     /// The recent slow requests, newest first.
     pub slow: Vec<SlowRequest>,
 }
@@ -65,7 +65,7 @@ pub struct SlowRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlowAttempts {
     /// The time spent queued behind other expensive requests on the same node.
-    pub queued: Duration,
+    pub queue_time: Duration,
     /// The number of attempts before the last one, and their total duration including backoff.
     pub earlier_attempts: (u32, Duration),
     /// The error that caused the last retry.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Change, ConditionResult, Found, KEYS_MAX, KeyUse, Program, ProgramResult, Replay, RetryRecord, Slot, Step, WriteId,
+    Change, ConditionResult, FoundValue, KEYS_MAX, KeyUse, Program, ProgramResult, StoredTxnResults, RetryRecord, KeyEvaluationState, Step, WriteId,
     shared,
 };
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
@@ -50,13 +50,13 @@ pub struct LockOwner {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedKey {
     /// The key's value, version and TTL, or `None` if the key does not exist.
-    pub found: Option<Found>,
+    pub found: Option<FoundValue>,
     /// The key's expiry as Unix time in milliseconds, if a client specified it as an absolute time.
     pub expires_at_ms: Option<u64>,
     /// The revision of the key's shard. If the key is locked for a write, this is the version reserved for that write.
     pub revision: u64,
     /// An upper bound on the revision at which the key was last deleted.
-    pub last_removal: u64,
+    pub last_removal_revision: u64,
     /// Whether the observed state may be stale, because a transaction may have a write to the key that is not visible
     /// yet, or because the key's TTL has expired. Never set for the transaction that holds the lock.
     pub is_in_doubt: bool,
@@ -74,8 +74,8 @@ impl ObservedKey {
     }
 
     /// Creates the evaluation slot for `key` from the observed state.
-    pub fn slot(&self, key: &Bytes) -> Slot {
-        Slot { key: key.clone(), found: self.found.clone(), next_version: self.revision, change: None }
+    pub fn slot(&self, key: &Bytes) -> KeyEvaluationState {
+        KeyEvaluationState { key: key.clone(), found: self.found.clone(), next_version: self.revision, change: None }
     }
 
     /// Returns whether the key has not been written since the `earlier` observation. A missing key may be falsely
@@ -83,7 +83,7 @@ impl ObservedKey {
     pub fn is_unchanged_since(&self, earlier: &ObservedKey) -> bool {
         match (&earlier.found, &self.found) {
             (Some(earlier), Some(found)) => earlier.version == found.version,
-            (None, None) => self.last_removal <= earlier.revision,
+            (None, None) => self.last_removal_revision <= earlier.revision,
             _ => false,
         }
     }
@@ -93,7 +93,7 @@ impl ObservedKey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Effect {
     /// The version that the transaction's lock has reserved for the key.
-    pub version: u64,
+    pub reserved_version: u64,
     /// The change to the key, if any.
     pub change: Option<Change>,
     /// What the shard must record to recognise retries of the transaction.
@@ -103,12 +103,12 @@ pub struct Effect {
 impl Effect {
     /// Creates an effect that applies `change` and records nothing for retries.
     pub fn of(version: u64, change: Change) -> Effect {
-        Effect { version, change: Some(change), retry_record: RetryRecord::Nothing }
+        Effect { reserved_version: version, change: Some(change), retry_record: RetryRecord::Nothing }
     }
 
     /// Returns the total size of the written value and the recorded results, in bytes.
     pub fn bytes(&self) -> usize {
-        self.change.as_ref().map_or(0, Change::bytes) + self.retry_record.replay().map_or(0, Replay::bytes)
+        self.change.as_ref().map_or(0, Change::bytes) + self.retry_record.replay().map_or(0, StoredTxnResults::bytes)
     }
 }
 
@@ -125,12 +125,12 @@ pub struct LockRequest {
     pub keys: Vec<(Bytes, KeyUse)>,
     /// Whether to wait for a key that is already locked. If set, the request locks the keys before that key, or waits
     /// if there are none. If not set, a conflict locks nothing.
-    pub waits: bool,
+    pub waits_on_conflict: bool,
     /// The id that deduplicates retries of the transaction, and the key whose row records that id. If the row has the
     /// id, an earlier attempt has already been executed.
     pub write_id: Option<(Bytes, WriteId)>,
     /// Whether the transaction may write a value, in which case a store with a nearly full disk rejects the request.
-    pub may_grow: bool,
+    pub may_use_more_disk: bool,
 }
 
 /// An operation of the transaction protocol, executed by one shard.
@@ -150,7 +150,7 @@ pub enum TxnOp {
     /// Aborts the transaction, unless it has already committed.
     Resolve(LockOwner),
     /// Removes the primary locks of transactions whose writes have all been applied.
-    Forget(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, TxnId)>),
+    RemovePrimaryLocks(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, TxnId)>),
     /// Takes the primary lock, locks a contiguous run of the program's keys, evaluates the program and commits, all in
     /// one command. The transaction has already locked the other keys, and sends their observed state. The command is
     /// never retried, because a retry would evaluate the program again.
@@ -161,7 +161,7 @@ pub enum TxnOp {
     /// Aborts an uncommitted transaction like [`TxnOp::Resolve`], and reports whether it had committed, even if its
     /// primary lock is already gone. This works for commits by [`TxnOp::Decide`] and by a [`TxnOp::Commit`] [without
     /// earlier locks](TxnOp::is_commit_without_locks). The number is a lower bound on the shard's revision after the commit.
-    Inquire(LockOwner, u64),
+    QueryOutcomeOrAbort(LockOwner, u64),
     /// Runs a program's steps in order, each as a separate write, if its conditions hold. Execution stops before a
     /// failing step, unless that is the first step, and the response has the results of the completed steps. The
     /// program has no `otherwise` branch, and conditions require [`ClusterVersion::SAFE_DEFAULTS`].
@@ -180,7 +180,7 @@ impl TxnOp {
             TxnOp::Decide(_, keys) if keys.len() > KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
             // An id that includes the hash of its `Idempotency-Key` needs the newer version. `Decide` and `Settle` are
             // not checked for that, since they only carry an id that the transaction has already used in `Lock`.
-            TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. }) if id.has_name() => {
+            TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. }) if id.has_idempotency_key_hash() => {
                 ClusterVersion::SAFE_DEFAULTS
             }
             _ => ClusterVersion::OLDEST,
@@ -204,7 +204,7 @@ impl TxnOp {
     /// Returns the key by which the operation is routed.
     pub fn key(&self) -> &[u8] {
         let first = match self {
-            TxnOp::Decide(owner, _) | TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) | TxnOp::Commit(owner, ..) => {
+            TxnOp::Decide(owner, _) | TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) | TxnOp::Commit(owner, ..) => {
                 Some(&owner.primary)
             }
             TxnOp::Run(program, _) | TxnOp::RunSteps(program) => program.referenced_keys().min(),
@@ -220,8 +220,8 @@ impl TxnOp {
             TxnOp::Lock(request) => request.keys.get(index).map(|(key, _)| key),
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(index).map(|(key, _)| key),
             TxnOp::SettleMany(keys) => keys.get(index).map(|(key, _)| key),
-            TxnOp::Forget(primaries) => primaries.get(index).map(|(key, _)| key),
-            TxnOp::Run(..) | TxnOp::RunSteps(_) | TxnOp::Resolve(_) | TxnOp::Inquire(..) | TxnOp::Commit(..) => None,
+            TxnOp::RemovePrimaryLocks(primaries) => primaries.get(index).map(|(key, _)| key),
+            TxnOp::Run(..) | TxnOp::RunSteps(_) | TxnOp::Resolve(_) | TxnOp::QueryOutcomeOrAbort(..) | TxnOp::Commit(..) => None,
         }
     }
 
@@ -255,7 +255,7 @@ impl TxnOp {
     }
 
     /// Returns whether the operation may write or return far more bytes than the request and its rows contain.
-    pub fn may_amplify(&self) -> bool {
+    pub fn may_amplify_bytes(&self) -> bool {
         match self {
             TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
                 program.steps().filter_map(Step::copied_key).nth(VALUE_COPIES_MAX).is_some()
@@ -273,8 +273,8 @@ impl TxnOp {
                 | TxnOp::Settle(..)
                 | TxnOp::SettleMany(_)
                 | TxnOp::Resolve(_)
-                | TxnOp::Forget(_)
-                | TxnOp::Inquire(..)
+                | TxnOp::RemovePrimaryLocks(_)
+                | TxnOp::QueryOutcomeOrAbort(..)
         )
     }
 
@@ -283,7 +283,7 @@ impl TxnOp {
     pub fn may_grow(&self) -> bool {
         match self {
             TxnOp::Run(program, id) => id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_removes(),
-            TxnOp::Lock(request) => request.may_grow,
+            TxnOp::Lock(request) => request.may_use_more_disk,
             TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => !program.only_removes(),
             _ => false,
         }
@@ -298,14 +298,14 @@ pub enum TxnReply {
     /// The state of a prefix of the requested keys. For [`TxnOp::Lock`], these are the keys that were locked.
     Observed(Vec<ObservedKey>),
     /// An earlier request with the same id was already executed, with this result. No key was locked.
-    Remembered(ConditionResult),
+    AlreadyExecuted(ConditionResult),
     /// The request had no effect, because another transaction holds a lock on one of the keys.
     Conflict,
     /// The request had no effect, because its keys cannot be handled by a single command in this shard.
     DoesNotFit,
     /// The request had no effect, because the shard rejects primary locks of transactions whose [`TxnId::number`] is at
     /// most this value. That keeps an aborted transaction from taking its primary lock again.
-    Fenced(u64),
+    TxnNumberTooLow(u64),
     /// The transaction is committed.
     Decided {
         /// The indexes of the keys that were written and unlocked along with the commit.
@@ -314,7 +314,7 @@ pub enum TxnReply {
         has_primary: bool,
     },
     /// The number of keys, from the start of the request, that were written and unlocked.
-    Settled(usize),
+    KeysSettled(usize),
     /// The transaction is committed, and these writes may not have been applied yet.
     Committed(Settlements),
     /// The primary lock does not exist and can no longer be created: the transaction has been aborted or has finished.
@@ -327,7 +327,7 @@ pub enum TxnReply {
     Outcome(Option<bool>),
     /// An earlier request with the same id was already executed, as with [`TxnReply::Remembered`]. Contains whether
     /// its conditions held, and its stored results.
-    Replayed(bool, Replay),
+    AlreadyExecutedWithResults(bool, StoredTxnResults),
 }
 
 impl TxnReply {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use super::{
     Activity, Body, ClusterKnowledge, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply, Forward, Forwarded,
-    JoinReply, KEYS_MAX, LARGE_KEYS_MAX, LeaderlessReplica, MemberInfo, Op, OperatorCommand, Poll, PollOutcome,
-    ProphetReply, ProphetRequest, RaftMessage, RangeOp, Removal, Request, Response, RestoreQueryReply, ShardHeartbeat,
+    JoinReply, KEYS_MAX, REDIS_TXN_KEYS_MAX, LeaderlessReplica, MemberInfo, Op, OperatorCommand, Poll, PollOutcome,
+    ProphetReply, ProphetRequest, RaftMessage, RangeOp, RemovalNotice, Request, Response, RestoreQueryReply, ShardHeartbeat,
     ShardStep, StoreHeartbeatResponse, StoreInfo, TxnOp,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
@@ -36,10 +36,10 @@ impl Body {
             Body::Removed(removal) => is_valid_removal(removal),
             Body::Addresses(store) => is_valid_store(store),
             Body::RequestAddresses | Body::Fullness(_) | Body::MemberReplaced(_) => true,
-            Body::ChunkAck(_) | Body::Alive { .. } | Body::Confirm(_) | Body::MemberRemoved(_) => true,
+            Body::ChunkAck(_) | Body::StoreAlive { .. } | Body::Confirm(_) | Body::MemberRemoved(_) => true,
             // Limit the sender's wall clock, because the receiver computes a signed offset from it, which must not
             // overflow.
-            Body::AliveAt { unix_millis, .. } => *unix_millis < 1 << 60,
+            Body::AliveWithWallClock { unix_millis, .. } => *unix_millis < 1 << 60,
             Body::Request { request, .. } => match request {
                 Request::Data(request) => is_valid_data_request(request),
                 Request::Prophet(request) | Request::RelayedProphet { request, .. } => {
@@ -57,10 +57,10 @@ impl Body {
                 | Request::Traffic
                 | Request::KnowsWatchTokenIssuer(_)
                 | Request::HasPolicyVersion(_)
-                | Request::ScanCursor(_)
+                | Request::ResolveScanCursor(_)
                 | Request::IsTxnActive(_)
                 | Request::Disk(_)
-                | Request::Top
+                | Request::TopUsage
                 | Request::ShardLoad
                 | Request::WallClock
                 | Request::Telemetry(_)
@@ -97,7 +97,7 @@ impl Body {
                 Response::Join(JoinReply::Joined { id, .. }) => is_assigned_id(id.0),
                 Response::Join(_)
                 | Response::DataDirVersion(_)
-                | Response::GivenUp
+                | Response::RequesterDeclaredLost
                 | Response::KnowsWatchTokenIssuer(_) => true,
                 Response::HealthReport(health_report) => health_report.store.iter().all(|store| {
                     store.led_shards.iter().all(is_valid_shard_heartbeat) && store.leaderless.iter().all(is_valid_shard)
@@ -112,7 +112,7 @@ impl Body {
                 }
                 Response::Polled(polled) => polled.iter().flatten().all(|polled| {
                     is_valid_range(&polled.range)
-                        && !matches!(&polled.outcome, PollOutcome::Elsewhere(Some(route)) if !is_valid_route(route))
+                        && !matches!(&polled.outcome, PollOutcome::NotServedHere(Some(route)) if !is_valid_route(route))
                 }),
                 Response::Inventory(found) => {
                     found.replicas.iter().all(is_valid_shard) && is_valid_knowledge(&found.knowledge)
@@ -174,9 +174,9 @@ fn is_valid_op(op: &Op) -> bool {
         Op::Txn(op) => is_valid_txn_op(op),
         Op::Range(op) => match &**op {
             RangeOp::List { range, .. } | RangeOp::Delete(range) => is_valid_range(range),
-            RangeOp::Check(span) => is_valid_range(&span.range),
+            RangeOp::CheckUnchanged(span) => is_valid_range(&span.range),
             RangeOp::Merge(_) | RangeOp::Absorb { .. } => true,
-            RangeOp::RaiseGeneration { generation, .. } => *generation <= RangeOp::GENERATION_MAX,
+            RangeOp::RaiseGeneration { generation, .. } => *generation <= RangeOp::KEY_VERSION_GENERATION_MAX,
         },
         _ => true,
     }
@@ -190,12 +190,12 @@ fn is_valid_txn_op(op: &TxnOp) -> bool {
     match op {
         TxnOp::Run(..) => op.keys().next().is_some(),
         TxnOp::RunSteps(program) => !program.then.is_empty() && program.otherwise.is_empty(),
-        TxnOp::Read(_) | TxnOp::ReadWithTime(_) | TxnOp::Lock(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => {
+        TxnOp::Read(_) | TxnOp::ReadWithTime(_) | TxnOp::Lock(_) | TxnOp::Settle(..) | TxnOp::RemovePrimaryLocks(_) => {
             are_keys_valid(KEYS_MAX)
         }
         TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=KEYS_MAX).contains(&keys.len()),
-        TxnOp::Decide(owner, _) => are_keys_valid(LARGE_KEYS_MAX) && op.keys().all(|key| *key != owner.primary),
-        TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) => is_plausible_number(owner.id.number),
+        TxnOp::Decide(owner, _) => are_keys_valid(REDIS_TXN_KEYS_MAX) && op.keys().all(|key| *key != owner.primary),
+        TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) => is_plausible_number(owner.id.number),
         TxnOp::Commit(owner, program, locked) => {
             let keys = program.sorted_uses();
             // The locked keys must form a prefix and a suffix of the program's sorted keys.
@@ -231,12 +231,12 @@ fn is_valid_raft_message(message: &RaftMessage) -> bool {
         && range.as_ref().is_none_or(is_valid_range)
 }
 
-fn is_valid_removal(Removal { shard, replica, epoch }: &Removal) -> bool {
+fn is_valid_removal(RemovalNotice { shard, replica, epoch }: &RemovalNotice) -> bool {
     is_assigned_id(shard.0) && is_assigned_id(replica.0) && is_valid_epoch(*epoch)
 }
 
 fn is_valid_shard_order(OperatorCommand { conf_ver, step, .. }: &OperatorCommand) -> bool {
-    let (ShardStep::Put(peer) | ShardStep::Remove(peer) | ShardStep::TransferLeader(peer)) = step;
+    let (ShardStep::PutPeer(peer) | ShardStep::Remove(peer) | ShardStep::TransferLeader(peer)) = step;
     is_plausible_number(*conf_ver) && is_assigned_id(peer.replica.0)
 }
 
@@ -244,7 +244,7 @@ fn is_valid_store(store: &StoreInfo) -> bool {
     let StoreInfo { id, capacity, available, shard_count, leader_count, labels, .. } = store;
     let texts = [&store.name, &store.raft_address, &store.client_address];
     let texts = texts.into_iter().chain(labels.iter().flat_map(|(name, value)| [name, value]));
-    let texts = texts.chain(if let super::EtcdPort::At(url) = &store.etcd_port { Some(url) } else { None });
+    let texts = texts.chain(if let super::EtcdPort::ServedAt(url) = &store.etcd_port { Some(url) } else { None });
     [id.0, *capacity, *available, *shard_count, *leader_count].into_iter().all(is_plausible_number)
         && are_within_text_limit(texts)
 }
@@ -281,13 +281,13 @@ fn is_valid_restore_reply(reply: &RestoreQueryReply) -> bool {
     match reply {
         RestoreQueryReply::NotWaiting(_) | RestoreQueryReply::NameAlreadyUsed(_) => true,
         RestoreQueryReply::Waiting(report) => {
-            report.callers.iter().chain([&report.store]).all(is_valid_store)
+            report.querying_stores.iter().chain([&report.store]).all(is_valid_store)
                 && report.replicas.iter().all(is_valid_shard)
                 && report.member.iter().all(|(info, _)| is_valid_member(info))
                 && is_valid_knowledge(&report.knowledge)
-                && is_plausible_number(report.last_id)
+                && is_plausible_number(report.last_allocated_id)
         }
-        RestoreQueryReply::Decided(_, plan) => {
+        RestoreQueryReply::PlanDecided(_, plan) => {
             is_valid_member_with_id(&plan.survivor) && is_valid_knowledge(&plan.knowledge)
         }
     }
@@ -300,7 +300,7 @@ fn are_valid_leaderless_replicas(replicas: &[LeaderlessReplica]) -> bool {
 
 fn is_valid_store_orders(orders: &StoreHeartbeatResponse) -> bool {
     let recovered = orders.recover.iter().flat_map(|recovery| &recovery.new_shards);
-    let mut shards = orders.create.iter().chain(recovered);
+    let mut shards = orders.shards_to_create.iter().chain(recovered);
     orders.stores.iter().all(is_valid_store) && orders.members.iter().all(is_valid_member) && shards.all(is_valid_shard)
 }
 
@@ -316,15 +316,15 @@ fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
                 && are_valid_leaderless_replicas(orphaned_ranges)
         }
         ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(is_valid_shard_heartbeat),
-        ProphetRequest::CatchUpAndContinueAlone { knowledge, .. } => is_valid_knowledge(knowledge),
+        ProphetRequest::CatchUpAndBecomeSoleMember { knowledge, .. } => is_valid_knowledge(knowledge),
         ProphetRequest::SlowStores(Some(condition)) => {
-            condition.delays.iter().all(|delay| is_plausible_number(delay.as_secs()))
+            condition.delay_by_cause.iter().all(|delay| is_plausible_number(delay.as_secs()))
         }
         ProphetRequest::Activity(activity) => {
-            let Activity { requests, samples, idle_shards, .. } = &**activity;
+            let Activity { requests, sampled_keys: samples, idle_shards, .. } = &**activity;
             is_plausible_number(*requests)
                 && samples.len() <= Activity::SAMPLES_MAX
-                && idle_shards.len() <= Activity::IDLE_MAX
+                && idle_shards.len() <= Activity::IDLE_SHARDS_MAX
         }
         _ => true,
     }
@@ -332,8 +332,8 @@ fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
 
 fn is_valid_prophet_reply(reply: &ProphetReply) -> bool {
     match reply {
-        ProphetReply::Store(orders) => is_valid_store_orders(orders),
-        ProphetReply::StoreWithServedKeys(orders, served) => {
+        ProphetReply::StoreHeartbeat(orders) => is_valid_store_orders(orders),
+        ProphetReply::StoreWithServedOrphans(orders, served) => {
             is_valid_store_orders(orders) && served.iter().all(|keys| is_valid_range(&keys.range))
         }
         ProphetReply::Cluster { routes, stores, members, .. } => {
@@ -342,7 +342,7 @@ fn is_valid_prophet_reply(reply: &ProphetReply) -> bool {
                 && members.iter().all(is_valid_member)
         }
         ProphetReply::Shards { orders, .. } => orders.iter().all(is_valid_shard_order),
-        ProphetReply::Knowledge(knowledge) => is_valid_knowledge(knowledge),
+        ProphetReply::ClusterKnowledge(knowledge) => is_valid_knowledge(knowledge),
         ProphetReply::Removed(removals) => removals.iter().all(is_valid_removal),
         ProphetReply::SplitIds { shard, replicas } => {
             is_assigned_id(shard.0) && replicas.iter().all(|replica| is_assigned_id(replica.0))

@@ -62,7 +62,7 @@ pub enum PollOutcome {
     /// The replica has discarded part of the requested history. Another replica may still have it.
     Compacted,
     /// The store has no replica of these keys, or is not their leader. Contains the shard's route, if known.
-    Elsewhere(Option<Box<ShardRoute>>),
+    NotServedHere(Option<Box<ShardRoute>>),
 }
 
 /// A change event for one key, or for a deleted range that starts at the key.

@@ -23,22 +23,22 @@ pub struct WriteId {
     pub(crate) hash: [u8; 16],
     pub(crate) scope: Scope,
     /// Whether the shard stores the transaction's results for retries. See [`Self::with_stored_results`].
-    pub(crate) keeps_results: bool,
+    pub(crate) stores_txn_results: bool,
     /// Whether the id may be stored in an extra row when the written key's own row holds too many ids. See
     /// [`Self::spilling`].
     pub(crate) may_spill: bool,
     /// A hash of the `Idempotency-Key` alone. See [`Self::with_name`].
-    pub(crate) name: Option<[u8; 8]>,
+    pub(crate) idempotency_key_hash: Option<[u8; 8]>,
 }
 
-crate::tagged_fields!(WriteId { untagged: [hash, scope, keeps_results, may_spill], 2 => name });
+crate::tagged_fields!(WriteId { untagged: [hash, scope, stores_txn_results, may_spill], 2 => idempotency_key_hash });
 
 /// The namespace within which a write id identifies retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Scope {
     /// An `Idempotency-Key` that is not tied to a user.
     #[default]
-    Anyone,
+    AnyUser,
     /// An `Idempotency-Key` of the user whose name has this hash.
     User(u64),
     /// A sequence number in a client session.
@@ -75,7 +75,7 @@ impl WriteId {
     pub const BUCKET_BYTES: usize = BUCKET_INFIX.len() + BUCKET_DIGITS;
 
     #[inline]
-    pub(crate) fn plain(hash: [u8; 16], scope: Scope) -> WriteId {
+    pub(crate) fn from_hash(hash: [u8; 16], scope: Scope) -> WriteId {
         WriteId { hash, scope, ..WriteId::blank() }
     }
 
@@ -83,7 +83,7 @@ impl WriteId {
     /// The hash stays the same, so that [`Self::is_same_write`] still matches an attempt without a user.
     pub fn scoped_to_user(self, user: &str) -> WriteId {
         match self.scope {
-            Scope::Anyone => WriteId { scope: Scope::User(xxh3_64(user.as_bytes())), ..self },
+            Scope::AnyUser => WriteId { scope: Scope::User(xxh3_64(user.as_bytes())), ..self },
             Scope::User(_) | Scope::Session(_) => self,
         }
     }
@@ -102,7 +102,7 @@ impl WriteId {
 
     /// Returns whether two ids belong to different requests with the same `Idempotency-Key`.
     pub fn conflicts_with(self, other: WriteId) -> bool {
-        self.has_name() && self.name == other.name && self.hash != other.hash && self.may_share_user(other)
+        self.has_idempotency_key_hash() && self.idempotency_key_hash == other.idempotency_key_hash && self.hash != other.hash && self.may_share_user(other)
     }
 
     /// Returns whether the two ids have the same user, or at least one has no user.
@@ -113,46 +113,46 @@ impl WriteId {
     /// Adds a hash of the `Idempotency-Key` that this id was derived from, so that a shard can reject a different
     /// request that reuses the key. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     pub fn with_name(self, name: &[u8]) -> WriteId {
-        WriteId { name: Some(xxh3_64(name).to_be_bytes()), ..self }
+        WriteId { idempotency_key_hash: Some(xxh3_64(name).to_be_bytes()), ..self }
     }
 
     /// Returns this id without the hash of its `Idempotency-Key`, which is the form that earlier cluster versions use.
     pub fn without_name(self) -> WriteId {
-        WriteId { name: None, ..self }
+        WriteId { idempotency_key_hash: None, ..self }
     }
 
     /// Returns whether the id includes the hash of its `Idempotency-Key`, as added by [`Self::with_name`].
-    pub fn has_name(self) -> bool {
-        self.name.is_some()
+    pub fn has_idempotency_key_hash(self) -> bool {
+        self.idempotency_key_hash.is_some()
     }
 
     /// Creates the id of `request` at the given position in a client session. The shard tracks such ids per session.
     pub fn in_session(sequence: Sequence, request: &impl Serialize) -> WriteId {
         // Hash without the user: two nodes may disagree about a client's user, but a retry must get the same hash.
         let hash = xxh3_128(&encode(&(sequence.anonymous(), request))).to_be_bytes();
-        WriteId::plain(hash, Scope::Session(sequence))
+        WriteId::from_hash(hash, Scope::Session(sequence))
     }
 
     /// Sets whether the shard must store the results of the [`super::TxnOp::Run`] with this id, to return them to a
     /// retry. This depends on the cluster version, which a store that has just started does not know, so the
     /// coordinator decides.
     pub fn with_stored_results(self, keeps_results: bool) -> WriteId {
-        WriteId { keeps_results, ..self }
+        WriteId { stores_txn_results: keeps_results, ..self }
     }
 
     /// Returns whether the shard must store the transaction's results for retries.
     pub fn keeps_results(self) -> bool {
-        self.keeps_results
+        self.stores_txn_results
     }
 
     /// Sets whether the id may be stored in an overflow [bucket](Self::bucket) when the written key's own row holds too
     /// many ids. Has no effect on an id in a client session, which is not stored with the key.
-    pub fn spilling(self, may_spill: bool) -> WriteId {
+    pub fn with_overflow_allowed(self, may_spill: bool) -> WriteId {
         WriteId { may_spill: may_spill && self.is_stored_in_key_row(), ..self }
     }
 
     /// Returns whether the id may be stored in an overflow [bucket](Self::bucket).
-    pub fn may_spill(self) -> bool {
+    pub fn may_use_overflow_bucket(self) -> bool {
         self.may_spill
     }
 
@@ -162,14 +162,14 @@ impl WriteId {
     /// The hash of the `Idempotency-Key` selects the bucket, so that a different request that reuses the key finds the
     /// first one and is rejected. If the id lacks that hash, the hash of the request selects the bucket.
     pub fn bucket(self, key: &[u8]) -> Bytes {
-        let hash = self.name.as_ref().map_or(&self.hash[..], |name| name);
+        let hash = self.idempotency_key_hash.as_ref().map_or(&self.hash[..], |name| name);
         let number = u16::from_be_bytes([hash[0], hash[1]]) >> 4;
         [key, BUCKET_INFIX, format!("{number:03x}").as_bytes()].concat().into()
     }
 
     /// Returns the key of the last overflow [bucket](Self::bucket) of `key`, in sort order.
     pub fn last_bucket(key: &[u8]) -> Bytes {
-        WriteId::plain([u8::MAX; 16], Scope::Anyone).bucket(key)
+        WriteId::from_hash([u8::MAX; 16], Scope::AnyUser).bucket(key)
     }
 
     /// Returns the keys that a shard boundary at `position` would separate from some of their overflow buckets (extra

@@ -33,16 +33,16 @@ const DOWNTIME_SECONDS: (u64, u64) = (2, 8);
 struct ExpectedValues {
     acknowledged: Option<u64>,
     /// The values of writes with an unknown outcome, each of which may still take effect at any time.
-    unknown: Vec<u64>,
+    unknown_outcome_values: Vec<u64>,
 }
 
 impl ExpectedValues {
     /// Returns whether a read may return `found`. Observing a write with an unknown outcome confirms it, so the key may
     /// not revert afterwards.
     fn allows(&mut self, found: Option<u64>) -> bool {
-        let unknown = self.unknown.iter().position(|value| Some(*value) == found);
+        let unknown = self.unknown_outcome_values.iter().position(|value| Some(*value) == found);
         if let Some(unknown) = unknown {
-            self.acknowledged = Some(self.unknown.remove(unknown));
+            self.acknowledged = Some(self.unknown_outcome_values.remove(unknown));
         }
         found == self.acknowledged
     }
@@ -54,7 +54,7 @@ pub(super) struct ChaosStats {
     written: u64,
     /// The highest latency of an acknowledged write.
     slowest: Duration,
-    read: u64,
+    keys_read: u64,
     lost: u64,
 }
 
@@ -66,7 +66,7 @@ impl ChaosStats {
 
 impl fmt::Display for ChaosStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ChaosStats { written, slowest, read, lost } = self;
+        let ChaosStats { written, slowest, keys_read: read, lost } = self;
         write!(
             f,
             "{written} writes acknowledged, the slowest in {slowest:.1?}; {read} reads checked, {lost} writes lost"
@@ -125,7 +125,7 @@ async fn write_and_read(env: &Platform, stats: &Mutex<ChaosStats>) {
                 stats.written += 1;
                 stats.slowest = stats.slowest.max(began.elapsed());
             }
-            Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) => keys[key].unknown.push(value),
+            Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) => keys[key].unknown_outcome_values.push(value),
             // The write certainly had no effect.
             Ok(_) | Err(RequestError::NotSent(_)) => {}
         }
@@ -135,7 +135,7 @@ async fn write_and_read(env: &Platform, stats: &Mutex<ChaosStats>) {
             send_request(env, &mut connections, node, "GET", &get_path(&name(key)), "").await
         {
             let found = serde_json::from_slice::<Read>(&body).ok().and_then(|read| read.value.parse().ok());
-            lock(stats).read += 1;
+            lock(stats).keys_read += 1;
             if !keys[key].allows(found) {
                 println!("LOST: {} is {found:?}, and should be {:?}", name(key), keys[key]);
                 lock(stats).lost += 1;
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn an_old_value_is_a_lost_write_unless_its_outcome_was_unknown() {
-        let mut known = ExpectedValues { acknowledged: Some(7), unknown: vec![5] };
+        let mut known = ExpectedValues { acknowledged: Some(7), unknown_outcome_values: vec![5] };
         assert!(known.allows(Some(7)) && !known.allows(Some(6)) && !known.allows(None));
         assert!(known.allows(Some(5)) && known.allows(Some(5)) && !known.allows(Some(7)));
         assert!(ExpectedValues::default().allows(None));

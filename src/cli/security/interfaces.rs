@@ -13,7 +13,7 @@ use netlink_packet_route::{
 };
 
 /// The size of the receive buffer. The kernel puts at most 32 kB of a dump into one datagram.
-const DATAGRAM_BYTES: usize = 64 << 10;
+const NETLINK_BUFFER_BYTES: usize = 64 << 10;
 
 /// An IP address of one of this machine's network interfaces.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ fn dump(socket: &OwnedFd, request: RouteNetlinkMessage) -> io::Result<Vec<RouteN
     rustix::io::write(socket, &bytes)?;
 
     let mut messages = Vec::new();
-    let mut datagram = vec![0; DATAGRAM_BYTES];
+    let mut datagram = vec![0; NETLINK_BUFFER_BYTES];
     loop {
         let length = rustix::io::retry_on_intr(|| rustix::io::read(socket, &mut datagram[..]))?;
         let mut rest = &datagram[..length];

@@ -57,7 +57,7 @@ pub async fn secure_ports(config: &mut Config) -> Result<PortSecurity> {
     }
 
     // Do not trust the container's network in Kubernetes, where it is shared by all pods regardless of their owner.
-    let is_in_container = super::is_in_image() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_none();
+    let is_in_container = super::is_in_container_image() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_none();
     if is_exposed && !is_in_container && security.trusted_networks.is_empty() {
         bail!("this node has no credentials, and its {} is not a loopback address. {CREDENTIALS_HINT}", exposed[0]);
     }

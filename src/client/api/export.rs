@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use matrixkv_base::{
     types::KeyRange,
-    wire::{Exported, PinnedViewId},
+    wire::{ExportedPage, PinnedViewId},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
@@ -286,8 +286,8 @@ pub fn snapshot_parameter(cut: &str) -> String {
     format!("cut={}", utf8_percent_encode(cut, NON_ALPHANUMERIC))
 }
 
-impl From<Exported> for Page {
-    fn from(Exported { rows, end, next, stamp, .. }: Exported) -> Page {
+impl From<ExportedPage> for Page {
+    fn from(ExportedPage { rows, end, next, ttl_base_unix_millis: stamp, .. }: ExportedPage) -> Page {
         let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", escape(key), escape(value)));
         let next = next.map(|(from, PinnedViewId { store, incarnation, number })| Next {
             from: escape(&from),

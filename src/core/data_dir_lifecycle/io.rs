@@ -27,7 +27,7 @@ impl<T> Deref for FilePermit<T> {
 
 /// The permission to abandon the data files by writing `store.given-up`, which makes the next start quarantine them.
 #[derive(Debug)]
-pub struct AbandonFiles {
+pub struct AbandonFilesPermit {
     /// The message of the error that revealed the corruption.
     pub message: String,
 }
@@ -76,7 +76,7 @@ pub enum Action {
         counts_wrong_bytes: bool,
     },
     /// Poll all nodes for their health. Completes with [`Event::Surveyed`].
-    Survey,
+    SurveyCluster,
     /// Have all stores read all their data. Completes with [`Event::Verified`].
     Verify,
     /// Write the corruption marker to `store.damaged`.
@@ -84,7 +84,7 @@ pub enum Action {
     /// Delete the corruption marker file `store.damaged`.
     ClearMarker(FilePermit<ClearMarker>),
     /// Give up the corrupt data files, so that the next start quarantines them and joins as a new store.
-    AbandonFiles(FilePermit<AbandonFiles>),
+    AbandonFiles(FilePermit<AbandonFilesPermit>),
     /// Quarantine the data files by renaming them.
     QuarantineFiles(FilePermit<QuarantineFiles>),
     /// Delete the quarantined files.
@@ -116,7 +116,7 @@ pub enum Exit {
     /// The node restarts with the same files.
     Restart(String),
     /// The node restarts and quarantines its files.
-    Abandoned(String),
+    RestartToQuarantineFiles(String),
 }
 
 /// The result of an [`Action`], or a read failure in the running node.
@@ -126,7 +126,7 @@ pub enum Event {
     Done,
     /// The engines are open. Carries the contents of the corruption marker file, if the node hit read errors before its
     /// restart.
-    Opened(Option<CorruptionMarker>),
+    EnginesOpened(Option<CorruptionMarker>),
     /// The engines failed to open, because a file is unreadable or corrupt.
     OpenFailed {
         /// The kind of failure, which determines whether it proves corruption.
@@ -150,7 +150,7 @@ pub enum Event {
     Surveyed(ClusterSurvey),
     /// [`Action::Verify`] has finished. Carries the stores that read all their data and have no corruption left, or the
     /// reason why a store failed.
-    Verified(Result<BTreeSet<StoreId>, Rejection>),
+    StoresVerified(Result<BTreeSet<StoreId>, Rejection>),
 }
 
 /// The node's local view of its data directory at the time of an event.

@@ -109,7 +109,7 @@ impl CorruptionMarker {
     /// Returns how many of the store's replicas on each side of a corrupt shard, in key order, must also stop applying
     /// entries. A page can hold the rows of many adjacent shards, and discovering them one by one would cost a restart
     /// each.
-    pub fn witness_radius(&self) -> usize {
+    pub fn neighbour_witness_count(&self) -> usize {
         let proven = self.0.iter().filter(|line| line.fault == ReadFault::WrongBytes);
         let shards: BTreeSet<_> = proven.filter_map(|line| line.shard).collect();
         WITNESS_RADIUS_GROWTH.saturating_pow(shards.len().saturating_sub(1) as u32) - 1
@@ -117,7 +117,7 @@ impl CorruptionMarker {
 
     /// Returns whether the replicas that hit the errors must become witnesses, which stop applying entries. A single
     /// I/O error is not enough: it may have hit all replicas of a shard, and then none of them would serve requests.
-    pub fn needs_witnesses(&self) -> bool {
+    pub fn must_stop_applying_entries(&self) -> bool {
         self.proves_corruption() || self.failed_runs() > 1
     }
 
@@ -150,7 +150,7 @@ mod tests {
         let neighbours = |fault, shards: &[u64]| {
             let line =
                 |id: &u64| FileFault { message: String::new(), fault, is_zeroed: false, shard: Some(ShardId(*id)) };
-            CorruptionMarker::from_iter(shards.iter().map(line)).witness_radius()
+            CorruptionMarker::from_iter(shards.iter().map(line)).neighbour_witness_count()
         };
         assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 4]), 0);
         assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 5]), 7);
@@ -165,12 +165,12 @@ mod tests {
         let wrong = || line(ReadFault::WrongBytes);
         let once = CorruptionMarker::default().with_error(error());
         assert!(
-            !once.needs_witnesses()
-                && once.with_error(error()).needs_witnesses()
+            !once.must_stop_applying_entries()
+                && once.with_error(error()).must_stop_applying_entries()
                 && !once.with_error(error()).proves_corruption()
         );
         assert!(
-            CorruptionMarker::default().with_error(wrong()).needs_witnesses()
+            CorruptionMarker::default().with_error(wrong()).must_stop_applying_entries()
                 && once.with_error(wrong()).proves_corruption()
         );
         let often = (0..1000).fold(once, |marker, _| marker.with_error(wrong()));

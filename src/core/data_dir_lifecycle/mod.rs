@@ -57,7 +57,7 @@ use matrixkv_base::backoff::Backoff;
 use self::marker::PERSISTENT_ERROR_COUNT;
 pub use self::{
     io::{
-        AbandonFiles, Action, ClearMarker, DataDirReport, DataDirStatus, Event, Exit, FilePermit, QuarantineFiles,
+        AbandonFilesPermit, Action, ClearMarker, DataDirReport, DataDirStatus, Event, Exit, FilePermit, QuarantineFiles,
         RemoveQuarantined, UnquarantineFiles,
     },
     marker::{CorruptionMarker, FileFault},
@@ -83,8 +83,8 @@ const OPEN_RETRY_DELAYS_SECS: [u64; 4] = [1, 2, 4, 8];
 const ATTEMPTS_BEFORE_RESTART: usize = 4;
 
 // The reasons for keeping quarantined files, as shown to the administrator.
-const KEPT_AFTER_RECOVERY: &str = "they may have the only copy of writes that `ctl recover` has lost";
-const KEPT_FOR_UNKNOWN_CLUSTER: &str = "it cannot tell whether they belong to this cluster";
+const KEEP_REASON_AFTER_RECOVERY: &str = "they may have the only copy of writes that `ctl recover` has lost";
+const UNKNOWN_CLUSTER_KEEP_REASON: &str = "it cannot tell whether they belong to this cluster";
 
 /// The state of a data directory during one run of its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -131,7 +131,7 @@ pub enum AbandonCause {
     /// The files cannot be opened because of I/O errors, so the node is not running.
     Unreadable,
     /// Rereading the data files has confirmed the errors that the corruption marker file recorded before the restart.
-    MarkerConfirmed,
+    ConfirmedByRereading,
     /// A storage engine has failed since the node started.
     EngineFailed {
         /// The remaining attempts to abandon the files before the node restarts.
@@ -143,7 +143,7 @@ pub enum AbandonCause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RedundancyCheckPhase {
     /// The node waits before the next attempt.
-    Waiting,
+    WaitingToRetry,
     /// A cheap first health poll of the cluster shows whether it is worth having all stores read all their data.
     Surveying,
     /// All stores read all their data to check it for corruption.
@@ -183,7 +183,7 @@ pub struct DataDirLifecycle {
     /// The message of the error that revealed the corruption.
     error_message: String,
     /// The reason why the node is keeping its corrupt or quarantined files.
-    keep_reason: Option<String>,
+    reason_to_keep_files: Option<String>,
     /// The stores that read all their data in the last [`Action::Verify`].
     verified_stores: BTreeSet<StoreId>,
     /// When this node may next reread its own files ([`Action::Recheck`]).
@@ -198,7 +198,7 @@ impl Default for DataDirLifecycle {
             state: DataDirState::Closed,
             marker: None,
             error_message: String::new(),
-            keep_reason: None,
+            reason_to_keep_files: None,
             verified_stores: BTreeSet::new(),
             recheck_retry: RetrySchedule::default(),
             verification_retry: RetrySchedule::default(),
@@ -220,7 +220,7 @@ impl DataDirLifecycle {
             (DataDirState::Opening { failures }, Event::OpenFailed { fault, message }) => {
                 self.on_open_failed(failures, fault, message, local)
             }
-            (DataDirState::Opening { .. }, Event::Opened(marker)) => {
+            (DataDirState::Opening { .. }, Event::EnginesOpened(marker)) => {
                 self.error_message = marker.as_ref().map(|marker| marker.last_error().into()).unwrap_or_default();
                 (self.state, self.marker) = (DataDirState::Starting, marker);
                 Action::AwaitStore
@@ -237,11 +237,11 @@ impl DataDirLifecycle {
             }
             (DataDirState::ClearingMarker, Event::Done) => self.on_marker_cleared(local),
             (DataDirState::Leaving(cause, phase), event) => self.step_leaving(now, cause, phase, event),
-            (DataDirState::Abandoned, Event::Done) => Action::Exit(Exit::Abandoned(self.error_message.clone())),
+            (DataDirState::Abandoned, Event::Done) => Action::Exit(Exit::RestartToQuarantineFiles(self.error_message.clone())),
             (DataDirState::Refilling(phase), event) => self.step_refilling(now, phase, event, local),
-            (DataDirState::Removing, Event::Done) => self.keep_quarantined(KEPT_FOR_UNKNOWN_CLUSTER, local),
+            (DataDirState::Removing, Event::Done) => self.keep_quarantined(UNKNOWN_CLUSTER_KEEP_REASON, local),
             (DataDirState::KeepingQuarantined, Event::Done) if local.has_quarantined_files => Action::WaitPollInterval,
-            (DataDirState::KeepingQuarantined, Event::Done) => self.trust_files(local),
+            (DataDirState::KeepingQuarantined, Event::Done) => self.mark_files_healthy(local),
             (state, event) => unreachable!("unexpected event {event:?} in state {state:?}"),
         }
     }
@@ -262,7 +262,7 @@ impl DataDirLifecycle {
     pub fn report(&self) -> DataDirReport {
         DataDirReport {
             corrupt_file: self.marker.is_some().then(|| self.error_message.clone()),
-            keep_reason: self.keep_reason.clone(),
+            keep_reason: self.reason_to_keep_files.clone(),
             is_leaving: matches!(
                 self.state,
                 DataDirState::Leaving(_, RedundancyCheckPhase::Confirming) | DataDirState::Abandoned
@@ -312,18 +312,18 @@ impl DataDirLifecycle {
     /// Chooses the first state after the store has started, when the node is able to query its peers.
     fn on_store_started(&mut self, local: &DataDirStatus) -> Action {
         if self.marker.is_none() {
-            return self.trust_files(local);
+            return self.mark_files_healthy(local);
         }
         self.state = DataDirState::Suspect { failed_checks: 0 };
         Action::WaitPollInterval
     }
 
     /// Treats the files in use as healthy, and moves on to any quarantined files.
-    fn trust_files(&mut self, local: &DataDirStatus) -> Action {
+    fn mark_files_healthy(&mut self, local: &DataDirStatus) -> Action {
         assert!(self.marker.is_none(), "cannot trust a data directory that has a corruption marker");
-        (self.keep_reason, self.verification_retry) = (None, RetrySchedule::default());
+        (self.reason_to_keep_files, self.verification_retry) = (None, RetrySchedule::default());
         if local.has_quarantined_files {
-            self.state = DataDirState::Refilling(RedundancyCheckPhase::Waiting);
+            self.state = DataDirState::Refilling(RedundancyCheckPhase::WaitingToRetry);
             return Action::WaitPollInterval;
         }
         self.state = DataDirState::Healthy;
@@ -348,7 +348,7 @@ impl DataDirLifecycle {
         // Write the corruption marker file before anything else, because after a restart the node must know which shard
         // hit the bad page, so that it can stop applying that shard's entries.
         let marker = self.marker.take().unwrap_or_default().with_error(line);
-        (self.state, self.marker, self.error_message, self.keep_reason) =
+        (self.state, self.marker, self.error_message, self.reason_to_keep_files) =
             (DataDirState::Corrupt(fault), Some(marker.clone()), message, None);
         Action::SaveMarker(marker)
     }
@@ -422,36 +422,36 @@ impl DataDirLifecycle {
     }
 
     fn on_marker_cleared(&mut self, local: &DataDirStatus) -> Action {
-        if self.marker.take().is_some_and(|marker| marker.needs_witnesses()) {
+        if self.marker.take().is_some_and(|marker| marker.must_stop_applying_entries()) {
             let reason =
                 "the data files are healthy again, and witness replicas need a restart to resume applying entries";
             return Action::Exit(Exit::Restart(reason.into()));
         }
-        self.trust_files(local)
+        self.mark_files_healthy(local)
     }
 
     fn abandon_files_if_corrupt(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
         if failed_checks < PERSISTENT_ERROR_COUNT || now < self.verification_retry.next_attempt_at || !local.has_peers {
             return Action::WaitPollInterval;
         }
-        self.try_to_abandon_files(AbandonCause::MarkerConfirmed)
+        self.try_to_abandon_files(AbandonCause::ConfirmedByRereading)
     }
 
     fn try_to_abandon_files(&mut self, cause: AbandonCause) -> Action {
         planted!(QuarantineWithoutSafetyCheck, return self.abandon_files());
         self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::Surveying);
-        Action::Survey
+        Action::SurveyCluster
     }
 
     fn step_leaving(&mut self, now: Instant, cause: AbandonCause, phase: RedundancyCheckPhase, event: Event) -> Action {
         let reason = match (phase, event) {
-            (RedundancyCheckPhase::Waiting, Event::Done)
+            (RedundancyCheckPhase::WaitingToRetry, Event::Done)
                 if cause == (AbandonCause::EngineFailed { attempts_left: 0 }) =>
             {
                 probe!(Refills, "a node starts again with its damaged files, since the cluster needs it");
                 return self.restart();
             }
-            (RedundancyCheckPhase::Waiting, Event::Done) => return self.try_to_abandon_files(cause),
+            (RedundancyCheckPhase::WaitingToRetry, Event::Done) => return self.try_to_abandon_files(cause),
             (RedundancyCheckPhase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
                 // Have the other stores read all their data first, because their replicas may have corruption that no
                 // read has detected yet.
@@ -465,12 +465,12 @@ impl DataDirLifecycle {
             // From this state on, the node's disk report announces that it is about to abandon its files. If two nodes
             // get here, the one that polls the cluster last sees the other's announcement and backs off. A node whose
             // files do not open announces nothing, but the others count it as down.
-            (RedundancyCheckPhase::Verifying, Event::Verified(Ok(stores))) => {
+            (RedundancyCheckPhase::Verifying, Event::StoresVerified(Ok(stores))) => {
                 (self.state, self.verified_stores) =
                     (DataDirState::Leaving(cause, RedundancyCheckPhase::Confirming), stores);
-                return Action::Survey;
+                return Action::SurveyCluster;
             }
-            (RedundancyCheckPhase::Verifying, Event::Verified(Err(reason))) => reason,
+            (RedundancyCheckPhase::Verifying, Event::StoresVerified(Err(reason))) => reason,
             (RedundancyCheckPhase::Confirming, Event::Surveyed(survey)) => {
                 match survey.can_spare_node().and_then(|()| survey.ensure_all_verified(&self.verified_stores)) {
                     Ok(()) => return self.abandon_files(),
@@ -489,7 +489,7 @@ impl DataDirLifecycle {
                 log::error!(reason, "this node keeps the files that it cannot read, since the cluster may need them");
                 return self.restart();
             }
-            AbandonCause::MarkerConfirmed => {
+            AbandonCause::ConfirmedByRereading => {
                 log::debug!(reason, "keeping the corrupt data files for now");
                 if phase != RedundancyCheckPhase::Surveying {
                     self.verification_retry.postpone(now);
@@ -501,17 +501,17 @@ impl DataDirLifecycle {
                 log::warn!(reason, "keeping the corrupt data files for now");
                 self.state = DataDirState::Leaving(
                     AbandonCause::EngineFailed { attempts_left: attempts_left - 1 },
-                    RedundancyCheckPhase::Waiting,
+                    RedundancyCheckPhase::WaitingToRetry,
                 );
             }
         }
-        self.keep_reason = Some(reason);
+        self.reason_to_keep_files = Some(reason);
         Action::WaitPollInterval
     }
 
     fn abandon_files(&mut self) -> Action {
-        (self.state, self.keep_reason) = (DataDirState::Abandoned, None);
-        Action::AbandonFiles(FilePermit(AbandonFiles { message: self.error_message.clone() }))
+        (self.state, self.reason_to_keep_files) = (DataDirState::Abandoned, None);
+        Action::AbandonFiles(FilePermit(AbandonFilesPermit { message: self.error_message.clone() }))
     }
 
     fn step_refilling(
@@ -523,40 +523,40 @@ impl DataDirLifecycle {
     ) -> Action {
         let (phase, action) = match (phase, event) {
             // An administrator has deleted the quarantined files.
-            (RedundancyCheckPhase::Waiting, Event::Done) if !local.has_quarantined_files => {
-                return self.trust_files(local);
+            (RedundancyCheckPhase::WaitingToRetry, Event::Done) if !local.has_quarantined_files => {
+                return self.mark_files_healthy(local);
             }
-            (RedundancyCheckPhase::Waiting, Event::Done)
+            (RedundancyCheckPhase::WaitingToRetry, Event::Done)
                 if local.has_failed_engine || now < self.verification_retry.next_attempt_at =>
             {
-                (RedundancyCheckPhase::Waiting, Action::WaitPollInterval)
+                (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
-            (RedundancyCheckPhase::Waiting, Event::Done) => (RedundancyCheckPhase::Surveying, Action::Survey),
+            (RedundancyCheckPhase::WaitingToRetry, Event::Done) => (RedundancyCheckPhase::Surveying, Action::SurveyCluster),
             (RedundancyCheckPhase::Surveying, Event::Surveyed(survey))
-                if survey.is_refill_complete(local.is_short_of_space) =>
+                if survey.are_quarantined_files_unneeded(local.is_short_of_space) =>
             {
                 (RedundancyCheckPhase::Verifying, Action::Verify)
             }
             (RedundancyCheckPhase::Surveying, Event::Surveyed(_)) => {
-                (RedundancyCheckPhase::Waiting, Action::WaitPollInterval)
+                (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
-            (RedundancyCheckPhase::Verifying, Event::Verified(Ok(stores))) => {
+            (RedundancyCheckPhase::Verifying, Event::StoresVerified(Ok(stores))) => {
                 self.verified_stores = stores;
-                (RedundancyCheckPhase::Confirming, Action::Survey)
+                (RedundancyCheckPhase::Confirming, Action::SurveyCluster)
             }
-            (RedundancyCheckPhase::Verifying, Event::Verified(Err(_))) => {
+            (RedundancyCheckPhase::Verifying, Event::StoresVerified(Err(_))) => {
                 probe!(Refills, "a verification fails before files that were set aside are removed");
                 self.verification_retry.postpone(now);
-                (RedundancyCheckPhase::Waiting, Action::WaitPollInterval)
+                (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
             (RedundancyCheckPhase::Confirming, Event::Surveyed(survey)) => {
-                if survey.is_refill_complete(local.is_short_of_space)
+                if survey.are_quarantined_files_unneeded(local.is_short_of_space)
                     && survey.ensure_all_verified(&self.verified_stores).is_ok()
                 {
                     return self.remove_quarantined(&survey, local);
                 }
                 self.verification_retry.postpone(now);
-                (RedundancyCheckPhase::Waiting, Action::WaitPollInterval)
+                (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
             (phase, event) => unreachable!("unexpected event {event:?} in phase {phase:?}"),
         };
@@ -570,7 +570,7 @@ impl DataDirLifecycle {
     fn remove_quarantined(&mut self, survey: &ClusterSurvey, local: &DataDirStatus) -> Action {
         planted!(RemoveFilesAfterRecovery, let survey = &ClusterSurvey { was_recovered: false, ..survey.clone() });
         if survey.was_recovered {
-            return self.keep_quarantined(KEPT_AFTER_RECOVERY, local);
+            return self.keep_quarantined(KEEP_REASON_AFTER_RECOVERY, local);
         }
         self.state = DataDirState::Removing;
         Action::RemoveQuarantined(FilePermit(RemoveQuarantined { cluster: survey.cluster }))
@@ -579,10 +579,10 @@ impl DataDirLifecycle {
     /// Keeps any remaining quarantined files until an administrator deletes them, and reports `reason`.
     fn keep_quarantined(&mut self, reason: &str, local: &DataDirStatus) -> Action {
         if !local.has_quarantined_files {
-            return self.trust_files(local);
+            return self.mark_files_healthy(local);
         }
         log::warn!(reason, "keeping the quarantined files until an administrator removes them");
-        (self.state, self.keep_reason) = (DataDirState::KeepingQuarantined, Some(reason.into()));
+        (self.state, self.reason_to_keep_files) = (DataDirState::KeepingQuarantined, Some(reason.into()));
         Action::WaitPollInterval
     }
 }

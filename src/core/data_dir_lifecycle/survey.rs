@@ -47,7 +47,7 @@ impl ClusterSurvey {
             is_healthy: health.is_healthy(),
             serves_all_keys: health.replicas > 0
                 && health.problems.iter().all(|problem| problem.severity != Severity::Outage),
-            was_recovered: diagnosis.was_recovered(),
+            was_recovered: diagnosis.was_recovered_from_quorum_loss(),
         }
     }
 
@@ -75,7 +75,7 @@ impl ClusterSurvey {
     }
 
     /// Returns whether the cluster no longer needs this node's quarantined files.
-    pub(super) fn is_refill_complete(&self, is_short_of_space: bool) -> bool {
+    pub(super) fn are_quarantined_files_unneeded(&self, is_short_of_space: bool) -> bool {
         // The quarantined files may occupy the space that the new replicas need, which would keep the cluster from ever
         // becoming healthy.
         let needs_space = is_short_of_space && self.can_spare_node().is_ok();

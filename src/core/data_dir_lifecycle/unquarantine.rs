@@ -13,7 +13,7 @@ pub struct UnquarantineEvidence {
     /// The version history recorded in the quarantined files.
     pub versions: Vec<DataDirVersion>,
     /// Whether another node reports that the store was given up or removed.
-    pub is_gone: bool,
+    pub is_store_lost_or_removed: bool,
     /// A description of the store or Prophet member that has replaced the quarantined one, if any.
     pub successor: Option<String>,
     /// The name and response of every other node in the cluster.
@@ -37,7 +37,7 @@ pub enum PeerResponse {
 impl UnquarantineEvidence {
     /// Returns the reason why the store must not rejoin the cluster, regardless of which writes its files contain.
     pub fn reason_store_cannot_rejoin(&self) -> Option<String> {
-        if self.is_gone {
+        if self.is_store_lost_or_removed {
             return Some(format!("{} was given up or removed, and its shards have gone on without it", self.store));
         }
         if let Some(successor) = &self.successor {

@@ -14,7 +14,7 @@ use super::{
     value_log::pointer::PREFIX_BYTES,
     wal::{
         record::{BatchChanges, EntryPosition},
-        references::{ROW_BYTES_MIN, References},
+        references::{REFERENCED_ROW_BYTES_MIN, References},
     },
 };
 use crate::{probe::probe, types::Order};
@@ -46,18 +46,18 @@ pub struct Batch {
     urgency: SyncUrgency,
     /// The values of `bytes` and `urgency` when the current undo scope began, or `None` outside a scope. See
     /// [`Batch::begin_undo_scope`].
-    before_undo_scope: Option<(u64, SyncUrgency)>,
+    totals_before_undo_scope: Option<(u64, SyncUrgency)>,
     /// The undo log of the current scope: the table and index of each changed row, and the change that it replaced.
     undo: Vec<(Table, usize, Option<Option<Bytes>>)>,
     /// The position in the raft entry at which the command that is being applied ends. The WAL uses it to find the
     /// command's value in that entry.
-    command_end: Option<EntryPosition>,
+    command_end_in_entry: Option<EntryPosition>,
     /// For a command that is applied in several parts: the number of bytes of the command that follow the current part.
     /// See [`Batch::set_source_part`].
-    bytes_after_part: u32,
+    command_bytes_after_part: u32,
     /// For each long row, the position in its raft entry at which the command that wrote it ends. The commit uses these
     /// hints to find the value in that entry, so that the WAL stores it only once.
-    reference_hints: References,
+    wal_reference_hints: References,
     /// False only if no row has a separately stored header ([`Table::Headers`] is empty in both the view and this
     /// batch), which lets reads skip that table.
     may_have_headers: bool,
@@ -67,16 +67,16 @@ impl Batch {
     /// Creates an empty batch on top of `view`.
     pub fn new(view: View) -> Batch {
         Batch {
-            may_have_headers: view.may_have_headers(),
+            may_have_headers: view.may_have_separate_headers(),
             view,
             changes: BatchChanges::new(),
             bytes: 0,
             urgency: SyncUrgency::None,
-            before_undo_scope: None,
+            totals_before_undo_scope: None,
             undo: Vec::new(),
-            command_end: None,
-            bytes_after_part: 0,
-            reference_hints: References::new(),
+            command_end_in_entry: None,
+            command_bytes_after_part: 0,
+            wal_reference_hints: References::new(),
         }
     }
 
@@ -178,24 +178,24 @@ impl Batch {
     /// and that `bytes_after` bytes of the entry follow the command. The WAL then stores a reference to a value found
     /// in that command, instead of a second copy.
     pub fn set_source_command(&mut self, entry: [u8; 16], bytes_after: usize) {
-        self.command_end =
+        self.command_end_in_entry =
             self.view.has_value_log().then_some(EntryPosition { entry, bytes_after: bytes_after as u32 });
-        self.bytes_after_part = 0;
+        self.command_bytes_after_part = 0;
     }
 
     /// Declares that the following writes come from a part of the command given to [`Self::set_source_command`].
     /// `later_bytes` is the number of bytes of the command after that part, and may be a slight underestimate.
-    pub(crate) fn set_source_part(&mut self, later_bytes: usize) {
-        self.bytes_after_part = later_bytes as u32;
+    pub(crate) fn set_source_command_part(&mut self, later_bytes: usize) {
+        self.command_bytes_after_part = later_bytes as u32;
     }
 
     /// Writes a row, or deletes it if `value` is `None`.
     pub(crate) fn write(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
-        let is_long = table == Table::Data && value.as_ref().is_some_and(|value| value.len() >= ROW_BYTES_MIN);
+        let is_long = table == Table::Data && value.as_ref().is_some_and(|value| value.len() >= REFERENCED_ROW_BYTES_MIN);
         let index = self.record_change(table, Key::new(key), value);
-        if let Some(command) = self.command_end.filter(|_| is_long) {
-            self.reference_hints
-                .push((index, EntryPosition { bytes_after: command.bytes_after + self.bytes_after_part, ..command }));
+        if let Some(command) = self.command_end_in_entry.filter(|_| is_long) {
+            self.wal_reference_hints
+                .push((index, EntryPosition { bytes_after: command.bytes_after + self.command_bytes_after_part, ..command }));
         }
     }
 
@@ -203,7 +203,7 @@ impl Batch {
     /// those of the current row. A long value is not rewritten, but reads cost more until the row next changes, for
     /// example through [`Self::put_or_restore`].
     pub fn put_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
-        if value_bytes < headers::VALUE_BYTES_MIN.get() || !self.view.has_full_layout() {
+        if value_bytes < headers::SEPARATE_HEADER_VALUE_BYTES_MIN.get() || !self.view.has_current_format() {
             self.record_change(Table::Data, Key::new(key), Some(row));
             return;
         }
@@ -227,17 +227,17 @@ impl Batch {
         // header, and only the pointer keeps that intact.
         let is_short = |row_bytes: usize| row_bytes <= value_bytes + PREFIX_BYTES;
         let are_short = is_short(row.len()) && stored.as_ref().is_some_and(|stored| is_short(stored.bytes()));
-        if are_short && self.view.has_full_layout() && !is_same_row(stored, key, &row) {
+        if are_short && self.view.has_current_format() && !is_same_row(stored, key, &row) {
             probe!(Engine, "a row gets a new head that lasts, and keeps its long value");
             self.put_header(key, row, value_bytes);
         } else {
-            self.put_or_restore(key, row);
+            self.put_or_revert_header(key, row);
         }
     }
 
     /// Writes a row of [`Table::Data`]. If `row` merely undoes an earlier [`Self::put_header`], as releasing a lock
     /// does, only the separately stored header is deleted, and the value is not rewritten.
-    pub fn put_or_restore(&mut self, key: &[u8], row: Bytes) {
+    pub fn put_or_revert_header(&mut self, key: &[u8], row: Bytes) {
         if self.may_have_header(key) && is_same_row(self.get_raw(Table::Data, key).ok().flatten(), key, &row) {
             self.record_change(Table::Headers, Key::new(key), None);
         } else {
@@ -265,19 +265,19 @@ impl Batch {
         self.bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
         self.urgency = SyncUrgency::Now;
         let (index, replaced) = self.changes.entry(table).or_default().insert(key, value);
-        self.undo.extend(self.before_undo_scope.map(|_| (table, index, replaced)));
+        self.undo.extend(self.totals_before_undo_scope.map(|_| (table, index, replaced)));
         index
     }
 
     /// Begins an undo scope, whose changes can be rolled back. Until the scope ends, [`Self::must_sync`] considers only
     /// the changes made inside it.
     pub(crate) fn begin_undo_scope(&mut self) {
-        self.before_undo_scope = Some((self.bytes, std::mem::replace(&mut self.urgency, SyncUrgency::None)));
+        self.totals_before_undo_scope = Some((self.bytes, std::mem::replace(&mut self.urgency, SyncUrgency::None)));
     }
 
     /// Ends the undo scope opened by [`Self::begin_undo_scope`], and keeps or rolls back its changes.
     pub(crate) fn end_undo_scope(&mut self, is_kept: bool) {
-        let (bytes, urgency) = self.before_undo_scope.take().expect("an undo scope is open");
+        let (bytes, urgency) = self.totals_before_undo_scope.take().expect("an undo scope is open");
         if is_kept {
             self.urgency = self.urgency.max(urgency);
             return self.undo.clear();
@@ -371,7 +371,7 @@ impl Batch {
 
     /// Returns the changes, and the hints from which the WAL builds its [references](super::wal::references).
     pub(super) fn into_changes(self) -> (BatchChanges, References) {
-        (self.changes, self.reference_hints)
+        (self.changes, self.wal_reference_hints)
     }
 }
 

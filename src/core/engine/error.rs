@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::{FORMAT_VERSION, OLD_LAYOUT_FORMAT, PLAIN_FORMAT, Table};
+use super::{FORMAT_VERSION, OLD_LAYOUT_FORMAT, REDB_ONLY_FORMAT_VERSION, Table};
 use crate::{
     env::{CORRUPTION_SUFFIX, ReadFault, ZeroedBlock},
     types::{ShardId, abbreviate_key},
@@ -20,7 +20,7 @@ pub enum EngineError {
     #[error("{1}")]
     CorruptFile(ReadFault, FailedRead),
     /// The file has a format version that this build cannot open.
-    #[error("{path}: data format {found}; this build reads format {PLAIN_FORMAT} to {FORMAT_VERSION}. {}", format_advice(*found))]
+    #[error("{path}: data format {found}; this build reads format {REDB_ONLY_FORMAT_VERSION} to {FORMAT_VERSION}. {}", format_advice(*found))]
     UnsupportedFormat {
         /// The path of the file.
         path: PathBuf,

@@ -35,13 +35,13 @@ const GAPS_MAX: Threshold<usize> = threshold!("gaps", 1024);
 
 /// The first bytes of a hollow row, which is the row of a deleted key: it has neither a value nor a lock, and only
 /// keeps the ids of recent writes to deduplicate retries.
-const HOLLOW_ROW_PREFIX: [u8; 2] = [2, 0];
+const TOMBSTONE_ROW_PREFIX: [u8; 2] = [2, 0];
 
 struct Gap {
-    range: KeyRange,
+    DeletedKeyGap: KeyRange,
     /// The sequence number of the last scan report that created or extended this range of deleted keys. The range with
     /// the lowest number is evicted first.
-    last_report: u64,
+    last_report_number: u64,
 }
 
 /// A range of deleted keys that a scan has found, together with the version of the flushed tables that the scan read.
@@ -53,7 +53,7 @@ pub(super) struct Gaps {
     /// The ranges that contain only deleted keys, sorted by key. They do not overlap, and none is unbounded.
     known: Arc<Vec<Arc<Gap>>>,
     /// The number of reported ranges that have been merged into `known` so far.
-    reports_applied: u64,
+    merged_report_count: u64,
     /// Ranges of deleted keys that scans have reported, and that are not yet merged into `known`. All clones share this
     /// list.
     reports: Arc<Mutex<Vec<GapReport>>>,
@@ -64,18 +64,18 @@ impl Gaps {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn has_reports(&self) -> bool {
+    pub fn has_pending_gap_reports(&self) -> bool {
         !self.reports().is_empty()
     }
 
     /// Returns the indices in `known` of the gaps (ranges of deleted keys) that overlap `start..end`.
     fn overlapping_indices(&self, start: &[u8], end: &[u8]) -> std::ops::Range<usize> {
-        let first = self.known.partition_point(|gap| *gap.range.end <= *start);
-        first..first + self.known[first..].partition_point(|gap| end.is_empty() || *gap.range.start < *end)
+        let first = self.known.partition_point(|gap| *gap.DeletedKeyGap.end <= *start);
+        first..first + self.known[first..].partition_point(|gap| end.is_empty() || *gap.DeletedKeyGap.start < *end)
     }
 
     fn overlapping(&self, start: &[u8], end: &[u8]) -> impl DoubleEndedIterator<Item = &KeyRange> + use<'_> {
-        self.known[self.overlapping_indices(start, end)].iter().map(|gap| &gap.range)
+        self.known[self.overlapping_indices(start, end)].iter().map(|gap| &gap.DeletedKeyGap)
     }
 
     /// Returns the subranges of `start..end` that lie outside all gaps (ranges of deleted keys), in `order`. Each
@@ -88,8 +88,8 @@ impl Gaps {
     ) -> impl Iterator<Item = [&'a [u8]; 2]> {
         let gaps = &self.known[self.overlapping_indices(start, end)];
         let mut parts = (0..=gaps.len()).map(move |nth| {
-            let start = gaps[..nth].last().map_or(start, |before| &before.range.end);
-            (start, gaps.get(nth).map(|after| &after.range.start[..]))
+            let start = gaps[..nth].last().map_or(start, |before| &before.DeletedKeyGap.end);
+            (start, gaps.get(nth).map(|after| &after.DeletedKeyGap.start[..]))
         });
         std::iter::from_fn(move || order.next(&mut parts)).filter_map(move |(start, gap_start)| {
             probe!(Reads, gap_start.is_some(), "a scan seeks past deleted keys that remember write ids");
@@ -116,11 +116,11 @@ impl Gaps {
 
     /// Removes `key` from the gap (range of deleted keys) that contains it, if any, by splitting that gap.
     fn exclude_key(&mut self, key: &[u8]) {
-        let index = self.known.partition_point(|gap| *gap.range.end <= *key);
-        let Some(gap) = self.known.get(index).filter(|gap| gap.range.contains(key)).cloned() else { return };
+        let index = self.known.partition_point(|gap| *gap.DeletedKeyGap.end <= *key);
+        let Some(gap) = self.known.get(index).filter(|gap| gap.DeletedKeyGap.contains(key)).cloned() else { return };
         probe!(Reads, "a key is written again among deleted keys that scans seek past");
-        let parts = gap.range.subtract(vec![KeyRange::of_key(key)]);
-        let parts = parts.into_iter().map(|range| Arc::new(Gap { range, last_report: gap.last_report }));
+        let parts = gap.DeletedKeyGap.subtract(vec![KeyRange::of_key(key)]);
+        let parts = parts.into_iter().map(|range| Arc::new(Gap { DeletedKeyGap: range, last_report_number: gap.last_report_number }));
         Arc::make_mut(&mut self.known).splice(index..=index, parts);
         self.evict_oldest();
     }
@@ -129,7 +129,7 @@ impl Gaps {
     fn evict_oldest(&mut self) {
         while self.known.len() > GAPS_MAX.get() {
             let oldest = (0..self.known.len())
-                .min_by_key(|index| self.known[*index].last_report)
+                .min_by_key(|index| self.known[*index].last_report_number)
                 .expect("the list of gaps is not empty");
             Arc::make_mut(&mut self.known).remove(oldest);
         }
@@ -146,12 +146,12 @@ impl Gaps {
             let indices = self.overlapping_indices(&range.start, &range.end);
             let mut merged = range;
             for gap in &self.known[indices.clone()] {
-                merged.start = merged.start.min(gap.range.start.clone());
-                merged.end = merged.end.max(gap.range.end.clone());
+                merged.start = merged.start.min(gap.DeletedKeyGap.start.clone());
+                merged.end = merged.end.max(gap.DeletedKeyGap.end.clone());
             }
-            self.reports_applied += 1;
+            self.merged_report_count += 1;
             Arc::make_mut(&mut self.known)
-                .splice(indices, [Arc::new(Gap { range: merged, last_report: self.reports_applied })]);
+                .splice(indices, [Arc::new(Gap { DeletedKeyGap: merged, last_report_number: self.merged_report_count })]);
             for KeyRange { start, end } in &unknown {
                 self.exclude_written_keys(layers, (Bound::Included(start), end_bound(end)));
             }
@@ -174,7 +174,7 @@ impl Gaps {
 /// Returns whether this change may make its key visible to reads. That is the case if it writes a header, or any row
 /// other than the tombstone of a deleted key.
 fn may_be_visible(table: Table, row: Option<&[u8]>) -> bool {
-    row.is_some_and(|row| table == Table::Headers || !row.starts_with(&HOLLOW_ROW_PREFIX))
+    row.is_some_and(|row| table == Table::Headers || !row.starts_with(&TOMBSTONE_ROW_PREFIX))
 }
 
 /// Observes a scan over [`View::ranges_outside_gaps`](super::View::ranges_outside_gaps), and reports long stretches of
@@ -187,9 +187,9 @@ pub(crate) struct GapFinder<'a> {
     scan_position: Vec<u8>,
     /// The first key of the current stretch of hollow rows (tombstones of deleted keys). `last_hollow_key` is the
     /// latest key of the stretch, and `hollow_rows` is its length.
-    first_hollow_key: Vec<u8>,
-    last_hollow_key: Vec<u8>,
-    hollow_rows: usize,
+    first_tombstone_key: Vec<u8>,
+    last_tombstone_key: Vec<u8>,
+    tombstone_rows: usize,
 }
 
 impl<'a> GapFinder<'a> {
@@ -205,9 +205,9 @@ impl<'a> GapFinder<'a> {
             tables,
             order,
             scan_position,
-            first_hollow_key: Vec::new(),
-            last_hollow_key: Vec::new(),
-            hollow_rows: 0,
+            first_tombstone_key: Vec::new(),
+            last_tombstone_key: Vec::new(),
+            tombstone_rows: 0,
         }
     }
 
@@ -215,14 +215,14 @@ impl<'a> GapFinder<'a> {
     #[inline]
     pub fn record_row(&mut self, key: &[u8], is_hollow: bool) {
         if is_hollow {
-            if self.hollow_rows == 0 {
-                key.clone_into(&mut self.first_hollow_key);
+            if self.tombstone_rows == 0 {
+                key.clone_into(&mut self.first_tombstone_key);
             }
-            key.clone_into(&mut self.last_hollow_key);
-            self.hollow_rows += 1;
+            key.clone_into(&mut self.last_tombstone_key);
+            self.tombstone_rows += 1;
             return;
         }
-        self.report();
+        self.report_gap_if_long();
         key.clone_into(&mut self.scan_position);
         if self.order == Order::Ascending {
             self.scan_position.push(0);
@@ -233,24 +233,24 @@ impl<'a> GapFinder<'a> {
     /// extends over the known gaps that this scan skipped just before the stretch. It does not extend over unused keys
     /// at its ends, because a queue writes its new jobs there, and each job would split the gap.
     #[inline]
-    fn report(&mut self) {
-        if std::mem::take(&mut self.hollow_rows) < GAP_ROWS_MIN.get() {
+    fn report_gap_if_long(&mut self) {
+        if std::mem::take(&mut self.tombstone_rows) < GAP_ROWS_MIN.get() {
             return;
         }
         let gaps = self.gaps;
         let range = match self.order {
             Order::Ascending => {
-                let skipped = gaps.overlapping(&self.scan_position, &self.first_hollow_key).next();
-                let start = skipped.map_or(&self.first_hollow_key, |gap| (&gap.start).max(&self.scan_position));
-                KeyRange { start: start.clone(), end: KeyRange::of_key(&self.last_hollow_key).end }
+                let skipped = gaps.overlapping(&self.scan_position, &self.first_tombstone_key).next();
+                let start = skipped.map_or(&self.first_tombstone_key, |gap| (&gap.start).max(&self.scan_position));
+                KeyRange { start: start.clone(), end: KeyRange::of_key(&self.last_tombstone_key).end }
             }
             Order::Descending => {
-                let hollow_end = KeyRange::of_key(&self.first_hollow_key).end;
+                let hollow_end = KeyRange::of_key(&self.first_tombstone_key).end;
                 let skipped = gaps.overlapping(&hollow_end, &self.scan_position).next_back();
                 let within = |gap: &KeyRange| {
                     if self.scan_position.is_empty() { &gap.end } else { (&gap.end).min(&self.scan_position) }.clone()
                 };
-                KeyRange { start: self.last_hollow_key.clone(), end: skipped.map_or(hollow_end, within) }
+                KeyRange { start: self.last_tombstone_key.clone(), end: skipped.map_or(hollow_end, within) }
             }
         };
         let mut reports = gaps.reports();
@@ -261,6 +261,6 @@ impl<'a> GapFinder<'a> {
 
     /// Ends the scan, and reports the final stretch of deleted keys if it is long enough to be worth skipping.
     pub fn finish(mut self) {
-        self.report();
+        self.report_gap_if_long();
     }
 }

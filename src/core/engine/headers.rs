@@ -20,7 +20,7 @@ use crate::threshold::{Threshold, threshold};
 
 /// Minimum value size for which a changed header is stored separately. Rewriting a shorter value costs less than a
 /// second row.
-pub(super) const VALUE_BYTES_MIN: Threshold<usize> = threshold!("head-value-bytes", 128);
+pub(super) const SEPARATE_HEADER_VALUE_BYTES_MIN: Threshold<usize> = threshold!("head-value-bytes", 128);
 /// Minimum value size for which a long-lived header, such as a new TTL, is stored separately. A flush writes headers
 /// straight to the B-tree instead of deferring them in a sorted run, so each may dirty its own page.
 pub(crate) const LONG_LIVED_VALUE_BYTES_MIN: Threshold<usize> = threshold!("lasting-head-value-bytes", 2048);
@@ -61,7 +61,7 @@ impl HeaderUpdate<'_> {
     }
 
     /// Returns this header followed by the value at the end of `row`, or `None` if `row` is too short.
-    fn join(&self, row: &[u8]) -> Option<Bytes> {
+    fn replace_header_of(&self, row: &[u8]) -> Option<Bytes> {
         Some([self.header, &row[row.len().checked_sub(self.value_bytes)?..]].concat().into())
     }
 }
@@ -78,5 +78,5 @@ pub(super) fn read_with_header<T: FromStored>(
     if let Some(row) = header.summary().and_then(T::from_summary) {
         return Ok(Some(row));
     }
-    Ok(Some(stored(Table::Data, key)?.and_then(|row| header.join(&row)).ok_or_else(corruption_error)?.into()))
+    Ok(Some(stored(Table::Data, key)?.and_then(|row| header.replace_header_of(&row)).ok_or_else(corruption_error)?.into()))
 }

@@ -24,9 +24,9 @@ pub struct DiskHealth {
     /// this field.
     error: OnceLock<EngineError>,
     /// A countdown that is reset on every page cache miss, see [`DiskHealth::take_recent_miss`].
-    miss_countdown: AtomicU64,
+    recent_cache_miss_countdown: AtomicU64,
     /// The number of deleted rows that scans have skipped since this count last triggered a flush.
-    pub skipped_deletions: AtomicU64,
+    pub deleted_rows_skipped_by_scans: AtomicU64,
     pub corrupt_values: CorruptValueList,
 }
 
@@ -38,13 +38,13 @@ impl DiskHealth {
 
     /// Records that a redb page was not cached.
     pub fn record_cache_miss(&self) {
-        self.miss_countdown.store(PREFETCHES_AFTER_MISS, Ordering::Relaxed);
+        self.recent_cache_miss_countdown.store(PREFETCHES_AFTER_MISS, Ordering::Relaxed);
     }
 
     /// Returns whether a page cache miss occurred recently, that is, within the last [`PREFETCHES_AFTER_MISS`] calls of
     /// this method.
     pub fn take_recent_miss(&self) -> bool {
-        self.miss_countdown
+        self.recent_cache_miss_countdown
             .try_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1))
             .is_ok()
     }

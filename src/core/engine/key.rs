@@ -20,17 +20,17 @@ pub struct Key {
     bytes: SortKey,
     /// Whether the row did not exist before its first unflushed change, see [`super::Batch::put_new`]. A map keeps the
     /// key of the first insertion, so later changes to the row preserve this flag.
-    pub is_new: bool,
+    pub is_new_row: bool,
 }
 
 impl Key {
     pub fn new(bytes: &[u8]) -> Key {
-        Key { bytes: SortKey::new(bytes), is_new: false }
+        Key { bytes: SortKey::new(bytes), is_new_row: false }
     }
 
     /// Creates a key with the given `is_new` flag, which states that the row does not exist yet.
     pub fn with_new_flag(bytes: &[u8], is_new: bool) -> Key {
-        Key { bytes: SortKey::new(bytes), is_new }
+        Key { bytes: SortKey::new(bytes), is_new_row: is_new }
     }
 }
 

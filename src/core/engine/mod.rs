@@ -75,7 +75,7 @@ pub const FORMAT_VERSION: u64 = 15;
 
 /// The format version of Prophet's file and of every new file. These have the *plain* layout, in which all rows are
 /// stored in redb's tables.
-const PLAIN_FORMAT: u64 = 11;
+const REDB_ONLY_FORMAT_VERSION: u64 = 11;
 
 /// The data format that released builds wrote with the older layout of block checksums. `migrate` converts such a file
 /// to the current layout.
@@ -101,7 +101,7 @@ pub struct EngineOptions {
     pub segment_rows: usize,
     /// Memory budget in bytes for the sorted runs, whose rows are flushed but not yet merged into the B-tree. A larger
     /// budget reduces write amplification.
-    pub deferred_bytes: usize,
+    pub sorted_run_bytes_max: usize,
     /// Whether opening the engine immediately writes the batches in the WAL to redb, however long that takes. To limit
     /// the disk space needed, that checkpoint writes at most `segment_rows` rows to the B-tree, unless the batches have
     /// more rows that cannot be deferred in a sorted run.
@@ -126,7 +126,7 @@ impl Default for EngineOptions {
             cache_bytes: CACHE_BYTES,
             segment_bytes: SEGMENT_BYTES,
             segment_rows: SEGMENT_ROWS,
-            deferred_bytes: 2 * SEGMENT_BYTES,
+            sorted_run_bytes_max: 2 * SEGMENT_BYTES,
             checkpoint_on_open: false,
         }
     }

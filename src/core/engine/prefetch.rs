@@ -118,12 +118,12 @@ impl Prefetcher {
 
     /// Prefetches the pages that [`View::flagged_keys`](super::View::flagged_keys) reads to find the rows with a lock
     /// or a TTL in this range, and the headers of those rows.
-    pub fn prefetch_flagged(&self, (start, end): (&[u8], &[u8]), rows_max: usize) -> Result<(), EngineError> {
+    pub fn prefetch_lock_and_ttl_rows(&self, (start, end): (&[u8], &[u8]), rows_max: usize) -> Result<(), EngineError> {
         if !end.is_empty() && start >= end {
             return Ok(());
         }
         let mut found = FlaggedKeys::new(end, rows_max);
-        self.0.find_flagged(start, &mut found)?;
+        self.0.find_keys_with_metadata(start, &mut found)?;
         self.prefetch_keys(Table::Data, &Vec::from_iter(found.keys.iter().map(|key| (&key[..], PrefetchDepth::Header))))
     }
 

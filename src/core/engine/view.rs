@@ -37,14 +37,14 @@ struct ViewInner {
     /// False if [`Table::Headers`] is empty, which is the common case. Reads and writes then skip a lookup in that
     /// table.
     may_have_headers: bool,
-    gaps: Gaps,
+    deleted_ranges: Gaps,
 }
 
 impl View {
     pub(super) fn new(tables: Arc<FlushedTables>, layers: Vec<Arc<Layer>>, gaps: Gaps) -> View {
         let has_headers = |layer: &Arc<Layer>| layer.get(&Table::Headers).is_some_and(|headers| headers.len() > 0);
         let may_have_headers = tables.header_count > Some(0) || layers.iter().any(has_headers);
-        View(Arc::new(ViewInner { tables, layers, may_have_headers, gaps }))
+        View(Arc::new(ViewInner { tables, layers, may_have_headers, deleted_ranges: gaps }))
     }
 
     /// Returns the number of memtable layers that a read may have to search.
@@ -56,19 +56,19 @@ impl View {
         self.0.tables.value_log.is_some()
     }
 
-    pub(super) fn has_full_layout(&self) -> bool {
+    pub(super) fn has_current_format(&self) -> bool {
         self.0.tables.has_full_layout
     }
 
     /// Returns whether scans have reported ranges of deleted keys that this view does not know. A new view would let
     /// scans skip them, even without a commit.
-    pub fn has_stale_gaps(&self) -> bool {
-        self.0.gaps.has_reports()
+    pub fn has_new_deleted_ranges(&self) -> bool {
+        self.0.deleted_ranges.has_pending_gap_reports()
     }
 
     /// Returns a [`GapFinder`] that detects ranges of deleted keys during a scan of `range` in `order`.
     pub(crate) fn gap_finder(&self, order: Order, range: [&[u8]; 2]) -> GapFinder<'_> {
-        GapFinder::new(&self.0.gaps, &self.0.tables, order, range)
+        GapFinder::new(&self.0.deleted_ranges, &self.0.tables, order, range)
     }
 
     /// Splits a range of [`Table::Data`] around the known [gaps](super::gaps) (ranges of deleted keys), and returns the
@@ -78,11 +78,11 @@ impl View {
         order: Order,
         [start, end]: [&'a [u8]; 2],
     ) -> impl Iterator<Item = [&'a [u8]; 2]> {
-        self.0.gaps.ranges_outside(order, start, end)
+        self.0.deleted_ranges.ranges_outside(order, start, end)
     }
 
     /// Returns false if [`Table::Headers`] is known to be empty.
-    pub(super) fn may_have_headers(&self) -> bool {
+    pub(super) fn may_have_separate_headers(&self) -> bool {
         self.0.may_have_headers
     }
 
@@ -134,17 +134,17 @@ impl View {
     /// Finds the next keys of [`Table::Data`] in `start..end` whose rows are flagged: their first byte is nonzero, as
     /// with a lock or a TTL. Examines about `rows_max` rows. If the file has a complete index of flagged rows, no other
     /// rows are read from the disk.
-    pub fn flagged_keys(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<FlaggedKeys, EngineError> {
+    pub fn keys_with_metadata(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<FlaggedKeys, EngineError> {
         let mut found = FlaggedKeys::new(end, rows_max);
         for layer in &self.0.layers {
             for table in [Table::Data, Table::Headers] {
                 let Some(rows) = layer.get(&table) else { continue };
-                let is_flagged = |row: &[u8]| table == Table::Headers || index::is_flagged(row);
+                let is_flagged = |row: &[u8]| table == Table::Headers || index::has_row_metadata(row);
                 let rows = rows.range((Bound::Included(start), end_bound(found.end())));
                 found.add(rows.map(|(key, row)| (&key[..], row.as_deref().is_some_and(is_flagged))));
             }
         }
-        self.0.tables.find_flagged(start, &mut found)?;
+        self.0.tables.find_keys_with_metadata(start, &mut found)?;
         ROWS_SCANNED.set(ROWS_SCANNED.get() + found.rows_seen as u64);
         Ok(found)
     }

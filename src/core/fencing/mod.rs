@@ -45,12 +45,12 @@ const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(100);
 /// removed. It exceeds a round trip, so that two nodes do not trigger each other's handshakes forever.
 const OBJECTOR_HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a peer must keep sending messages without completing the handshake before it is reported as ignored.
-const REPORT_IGNORED_AFTER: Duration = Duration::from_secs(3);
+const IGNORED_PEER_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// If a peer sends nothing for this long, the time that it has spent waiting for the handshake is reset. The peer was
 /// probably down, so it should not be reported as ignored.
-const PENDING_RESET_AFTER: Duration = Duration::from_secs(30);
+const HANDSHAKE_WAIT_RESET_AFTER: Duration = Duration::from_secs(30);
 /// The time after its last message for which an ignored peer is still reported.
-const REPORT_IGNORED_FOR: Duration = Duration::from_secs(15);
+const IGNORED_PEER_REPORT_TTL: Duration = Duration::from_secs(15);
 /// The maximum number of peers, counting each of their runs separately, whose handshake state is kept. An evicted peer
 /// repeats the handshake.
 const HANDSHAKES_MAX: usize = 4096;
@@ -85,7 +85,7 @@ pub struct Caller {
 #[derive(Clone, Copy, Debug)]
 pub struct CallerStatus {
     /// Whether the caller's store was removed from the cluster or declared lost.
-    pub is_gone: bool,
+    pub is_removed_or_lost: bool,
     /// Whether this node learned of the caller from Prophet or from one of its own replicas. The caller's
     /// self-introduction does not count.
     pub is_known: bool,
@@ -124,12 +124,12 @@ pub struct FencingDecision {
 pub enum IgnoreReason {
     /// The peer claims that this node's data directory is a stale copy or was declared lost, but is not trusted enough
     /// to make this node exit.
-    Objects,
+    RejectsOurDataDir,
     /// The peer's store was removed from the cluster or declared lost.
-    IsGone,
+    RemovedOrDeclaredLost,
     /// The handshake is incomplete: the peer has not proved that its data directory is current, or has not sent its own
     /// challenge.
-    Unproven,
+    HandshakeIncomplete,
 }
 
 /// Whether a peer accepts this node's data directory, or has rejected it as a stale copy or as removed from the
@@ -139,7 +139,7 @@ enum HandshakeVerdict {
     #[default]
     Unknown,
     Accepts,
-    Objects(FenceReason),
+    Rejects(FenceReason),
 }
 
 impl HandshakeVerdict {
@@ -167,14 +167,14 @@ struct HandshakeState {
     /// When this node last sent handshake messages to the peer, for rate limiting.
     last_handshake_at: Option<Instant>,
     /// The reason for ignoring the peer that was last reported in [`FencingDecision::newly_ignored`].
-    reported: Option<IgnoreReason>,
+    last_reported_reason: Option<IgnoreReason>,
 }
 
 impl HandshakeState {
     fn record_message(&mut self, now: Instant, store: StoreId) {
-        if self.pending_since.is_none() || now.since(self.last_message_at) > PENDING_RESET_AFTER {
+        if self.pending_since.is_none() || now.since(self.last_message_at) > HANDSHAKE_WAIT_RESET_AFTER {
             self.pending_since = Some(now);
-            self.reported = None;
+            self.last_reported_reason = None;
         }
         self.last_message_at = now;
         self.store = store;
@@ -184,13 +184,13 @@ impl HandshakeState {
         self.pending_since.map_or(Duration::ZERO, |since| self.last_message_at.since(since))
     }
 
-    fn has_objected(&self) -> bool {
-        matches!(self.verdict, HandshakeVerdict::Objects(_))
+    fn has_peer_objected(&self) -> bool {
+        matches!(self.verdict, HandshakeVerdict::Rejects(_))
     }
 
     fn record_objection(&mut self, fence_reason: FenceReason) {
-        if !self.has_objected() {
-            self.verdict = HandshakeVerdict::Objects(fence_reason);
+        if !self.has_peer_objected() {
+            self.verdict = HandshakeVerdict::Rejects(fence_reason);
             // Reset the rate limit, so that the peer must prove its own data directory immediately. Its rejection
             // counts only after that proof.
             self.last_handshake_at = None;
@@ -222,7 +222,7 @@ impl Fencing {
         peer.is_some_and(|peer| peer.pending_since.is_none())
             && self.state.fence_reason.is_none()
             && HandshakeMessage::read(body, caller.node, self.local.node).is_none()
-            && (self.is_self(caller) || self.state.advance(caller))
+            && (self.is_self(caller) || self.state.record_durable_batches(caller))
     }
 
     /// Decides what to do with a message, and advances the handshake with its sender.
@@ -233,7 +233,7 @@ impl Fencing {
         let key = (caller.node, caller.incarnation);
         let mut peer = self.handshakes.remove(&key).unwrap_or_default();
         peer.record_message(now, caller.store);
-        let status = CallerStatus { is_gone: status.is_gone && !self.is_self(caller), ..*status };
+        let status = CallerStatus { is_removed_or_lost: status.is_removed_or_lost && !self.is_self(caller), ..*status };
         let decision = self.decide(caller, &status, body, &mut peer);
         if self.handshakes.len() >= HANDSHAKES_MAX {
             let oldest = self.handshakes.iter().min_by_key(|(_, peer)| peer.last_message_at).map(|(key, _)| *key);
@@ -250,7 +250,7 @@ impl Fencing {
         body: &Body,
         peer: &mut HandshakeState,
     ) -> FencingDecision {
-        probe!(Fencing, status.is_gone, "a store that is gone calls a node that knows it");
+        probe!(Fencing, status.is_removed_or_lost, "a store that is gone calls a node that knows it");
         let handshake = HandshakeMessage::read(body, caller.node, self.local.node);
         let mut decision = match handshake {
             Some(handshake) => self.on_handshake(caller, status, handshake, peer),
@@ -263,7 +263,7 @@ impl Fencing {
             peer.verdict.accept();
         }
         let is_trusted = self.trusts(caller, status, peer);
-        if let HandshakeVerdict::Objects(fence_reason) = peer.verdict
+        if let HandshakeVerdict::Rejects(fence_reason) = peer.verdict
             && must_obey_objection(status, is_trusted)
         {
             self.state.fence_reason = Some(fence_reason);
@@ -271,10 +271,10 @@ impl Fencing {
         }
         let is_agreed = is_trusted && peer.verdict == HandshakeVerdict::Accepts;
         planted!(AdmitPeerWithoutHandshake | SaveAddressesLate, let is_agreed = true);
-        decision.is_admitted = is_agreed && !status.is_gone;
+        decision.is_admitted = is_agreed && !status.is_removed_or_lost;
         if decision.is_admitted {
             peer.pending_since = None;
-            peer.reported = None;
+            peer.last_reported_reason = None;
         } else {
             self.send_handshake(caller, status, peer, &mut decision);
         }
@@ -286,7 +286,7 @@ impl Fencing {
         }
         if decision.is_admitted {
             decision.disposition = Disposition::Deliver;
-        } else if !status.is_gone && !peer.has_objected() {
+        } else if !status.is_removed_or_lost && !peer.has_peer_objected() {
             decision.disposition = Disposition::Hold;
         }
         decision
@@ -302,7 +302,7 @@ impl Fencing {
         let mut decision = FencingDecision::default();
         match handshake {
             HandshakeMessage::RequestChallenge(call) => decision.replies.push(self.challenge(call, caller, status)),
-            HandshakeMessage::Challenge { version: Some(version), .. } if self.lacks_version(version) => {
+            HandshakeMessage::Challenge { version: Some(version), .. } if self.is_older_than_remembered(version) => {
                 probe!(Fencing, "a node finds that its data folder is an old copy");
                 peer.record_objection(FenceReason::StaleCopy(version.incarnation));
             }
@@ -315,7 +315,7 @@ impl Fencing {
                     decision.disposition = Disposition::Deliver;
                 }
             }
-            HandshakeMessage::StoreRemoved => peer.record_objection(FenceReason::GivenUp(self.incarnation)),
+            HandshakeMessage::StoreRemoved => peer.record_objection(FenceReason::RemovedOrDeclaredLost(self.incarnation)),
             HandshakeMessage::Proof(version) if version == self.state.version(caller.node) => {
                 probe!(Fencing, "a restarted node proves that its folder continues the last one");
                 peer.proven_version = version;
@@ -334,7 +334,7 @@ impl Fencing {
         peer: &mut HandshakeState,
         decision: &mut FencingDecision,
     ) {
-        let interval = if peer.has_objected() { OBJECTOR_HANDSHAKE_INTERVAL } else { HANDSHAKE_INTERVAL };
+        let interval = if peer.has_peer_objected() { OBJECTOR_HANDSHAKE_INTERVAL } else { HANDSHAKE_INTERVAL };
         if peer.last_handshake_at.is_some_and(|at| peer.last_message_at.since(at) < interval) {
             return;
         }
@@ -342,23 +342,23 @@ impl Fencing {
         if !self.trusts(caller, status, peer) {
             decision.replies.push(self.challenge(challenge_call_id(caller.node), caller, status));
         }
-        if peer.verdict == HandshakeVerdict::Unknown && !status.is_gone {
+        if peer.verdict == HandshakeVerdict::Unknown && !status.is_removed_or_lost {
             decision.replies.push(request_challenge());
         }
         let reason = match peer.verdict {
-            HandshakeVerdict::Objects(_) => IgnoreReason::Objects,
-            _ if status.is_gone => IgnoreReason::IsGone,
-            _ => IgnoreReason::Unproven,
+            HandshakeVerdict::Rejects(_) => IgnoreReason::RejectsOurDataDir,
+            _ if status.is_removed_or_lost => IgnoreReason::RemovedOrDeclaredLost,
+            _ => IgnoreReason::HandshakeIncomplete,
         };
-        if peer.waited() > REPORT_IGNORED_AFTER && peer.reported.replace(reason) != Some(reason) {
-            probe!(Fencing, reason == IgnoreReason::Objects, "a node ignores a witness that it would not admit");
+        if peer.waited() > IGNORED_PEER_REPORT_DELAY && peer.last_reported_reason.replace(reason) != Some(reason) {
+            probe!(Fencing, reason == IgnoreReason::RejectsOurDataDir, "a node ignores a witness that it would not admit");
             decision.newly_ignored = Some(reason);
         }
     }
 
     fn challenge(&self, call: CallId, caller: &Caller, status: &CallerStatus) -> Body {
         let response =
-            if status.is_gone { Response::GivenUp } else { Response::DataDirVersion(self.state.version(caller.node)) };
+            if status.is_removed_or_lost { Response::RequesterDeclaredLost } else { Response::DataDirVersion(self.state.version(caller.node)) };
         Body::Response { call, response }
     }
 
@@ -370,17 +370,17 @@ impl Fencing {
     /// Returns whether this node accepts the caller's data directory: its store was not removed or declared lost, and
     /// its data directory has everything that this node remembers of it.
     fn trusts(&self, caller: &Caller, status: &CallerStatus, peer: &HandshakeState) -> bool {
-        self.is_self(caller) || !status.is_gone && self.state.trusts(caller, peer.proven_version)
+        self.is_self(caller) || !status.is_removed_or_lost && self.state.trusts(caller, peer.proven_version)
     }
 
     /// Returns whether this node's data directory lacks write batches of `remembered`, the version of it that a peer
     /// has seen, unless an administrator has overridden that with `disown-incarnation`.
-    fn lacks_version(&self, remembered: DataDirVersion) -> bool {
+    fn is_older_than_remembered(&self, remembered: DataDirVersion) -> bool {
         if contains_version(&self.local.versions, remembered) {
             return false;
         }
         let is_disowned =
-            FenceReason::StaleCopy(remembered.incarnation).disown_threshold() <= self.local.disown_incarnation;
+            FenceReason::StaleCopy(remembered.incarnation).incarnation_to_override() <= self.local.disown_incarnation;
         if is_disowned {
             log::warn!(incarnation = %remembered.incarnation, "a peer takes this data directory for an old copy; continuing because disown-incarnation is set");
         }
@@ -389,8 +389,8 @@ impl Fencing {
 
     /// Returns the stores that have sent messages recently and have been ignored for a while, with the reason.
     pub fn ignored_stores(&self, now: Instant) -> BTreeMap<StoreId, IgnoreReason> {
-        let recent = self.handshakes.values().filter(|peer| now.since(peer.last_message_at) <= REPORT_IGNORED_FOR);
-        recent.filter_map(|peer| Some((peer.store, peer.reported?))).collect()
+        let recent = self.handshakes.values().filter(|peer| now.since(peer.last_message_at) <= IGNORED_PEER_REPORT_TTL);
+        recent.filter_map(|peer| Some((peer.store, peer.last_reported_reason?))).collect()
     }
 
     /// Returns the reason why this node is fenced (barred from the cluster), if it is. A fenced node accepts no
@@ -402,7 +402,7 @@ impl Fencing {
     /// Bars this node from the cluster after Prophet itself has reported that its store was removed or declared lost.
     /// An earlier fencing reason is kept.
     pub fn fence_as_given_up(&mut self) {
-        self.state.fence_reason.get_or_insert(FenceReason::GivenUp(self.incarnation));
+        self.state.fence_reason.get_or_insert(FenceReason::RemovedOrDeclaredLost(self.incarnation));
     }
 
     /// Returns the state to persist across a restart: the last known version of each peer's data directory, and the
@@ -424,5 +424,5 @@ impl Fencing {
 /// or was declared lost. One trusted peer is enough, because a sole surviving node must be able to stop two returning
 /// nodes that were declared lost.
 fn must_obey_objection(objector: &CallerStatus, is_trusted: bool) -> bool {
-    objector.is_known && !objector.is_gone && is_trusted
+    objector.is_known && !objector.is_removed_or_lost && is_trusted
 }

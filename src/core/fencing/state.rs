@@ -21,7 +21,7 @@ pub enum FenceReason {
     /// the original.
     StaleCopy(Incarnation),
     /// The store was removed or declared lost. The field identifies the run of the node that learned of it.
-    GivenUp(Incarnation),
+    RemovedOrDeclaredLost(Incarnation),
 }
 
 impl FenceReason {
@@ -32,20 +32,20 @@ impl FenceReason {
             SavedRefusal::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
             // Release 0.1.5 did not record which run learned of the removal. It must be the last run, since a node
             // never starts again on a fenced data directory.
-            SavedRefusal::StoreRemoved(notified) => FenceReason::GivenUp(notified.unwrap_or(last_run)),
+            SavedRefusal::StoreRemoved(notified) => FenceReason::RemovedOrDeclaredLost(notified.unwrap_or(last_run)),
         })
     }
 
     /// Returns the lowest value of `disown-incarnation` that overrides this fencing reason.
-    pub fn disown_threshold(self) -> u64 {
-        let (FenceReason::StaleCopy(incarnation) | FenceReason::GivenUp(incarnation)) = self;
+    pub fn incarnation_to_override(self) -> u64 {
+        let (FenceReason::StaleCopy(incarnation) | FenceReason::RemovedOrDeclaredLost(incarnation)) = self;
         incarnation.number().into()
     }
 
     fn to_saved(self) -> SavedRefusal {
         match self {
             FenceReason::StaleCopy(incarnation) => SavedRefusal::StaleCopy(incarnation),
-            FenceReason::GivenUp(notified) => SavedRefusal::StoreRemoved(Some(notified)),
+            FenceReason::RemovedOrDeclaredLost(notified) => SavedRefusal::StoreRemoved(Some(notified)),
         }
     }
 }
@@ -82,7 +82,7 @@ impl FencingState {
     /// Records the caller's count of durable batches. Returns false, and records nothing, unless the remembered version
     /// is from the caller's current run.
     #[inline]
-    pub fn advance(&mut self, caller: &Caller) -> bool {
+    pub fn record_durable_batches(&mut self, caller: &Caller) -> bool {
         let last = self.last_versions.get_mut(&caller.node).filter(|last| last.incarnation == caller.incarnation);
         let Some(last) = last else { return false };
         last.batch = last.batch.max(caller.durable_batches);
@@ -94,7 +94,7 @@ impl FencingState {
     pub fn remember(&mut self, caller: &Caller) {
         // Do not add callers without a store, because their number is unbounded.
         let is_kept = !caller.store.is_none() || self.last_versions.contains_key(&caller.node);
-        if !self.advance(caller) && is_kept {
+        if !self.record_durable_batches(caller) && is_kept {
             let version = DataDirVersion { incarnation: caller.incarnation, batch: caller.durable_batches };
             self.last_versions.insert(caller.node, version);
         }

@@ -34,7 +34,7 @@ pub struct Diagnosis {
     /// The latest restore point of a continuous backup, in Unix seconds, if Prophet reported one.
     pub last_restore_point: Option<u64>,
     /// The orphaned ranges (rows kept from former replicas) of each store.
-    pub orphaned_ranges: Vec<(StoreInfo, Vec<LeaderlessReplica>)>,
+    pub orphaned_replicas: Vec<(StoreInfo, Vec<LeaderlessReplica>)>,
 }
 
 impl HealthPoll {
@@ -47,7 +47,7 @@ impl HealthPoll {
             hot_keys: Vec::new(),
             last_backup: None,
             last_restore_point: None,
-            orphaned_ranges: Vec::new(),
+            orphaned_replicas: Vec::new(),
         }
     }
 }
@@ -101,7 +101,7 @@ impl Diagnosis {
                 severity: Severity::Outage,
                 what: reason.into(),
                 since_ms: None,
-                under_way: String::new(),
+                action_under_way: String::new(),
                 remedy: "see docs/snapshots.md".into(),
             }];
             return health;
@@ -113,7 +113,7 @@ impl Diagnosis {
                 severity: Severity::Notice,
                 what: "this cluster is a single node, so its data have no second copy".into(),
                 since_ms: None,
-                under_way: String::new(),
+                action_under_way: String::new(),
                 remedy: "make backups, or start three nodes with --host and --peers, see docs/deployment.md".into(),
             });
         }
@@ -139,7 +139,7 @@ impl Diagnosis {
             severity: Severity::Outage,
             what: format!("transactions have locked keys of {shards} for too long; {store} began the oldest"),
             since_ms: Some(oldest.age.as_millis() as u64),
-            under_way: "the keys are released when the shard of each transaction's first key answers".into(),
+            action_under_way: "the keys are released when the shard of each transaction's first key answers".into(),
             remedy: String::new(),
         })
     }
@@ -151,7 +151,7 @@ impl Diagnosis {
         let served = self.shards.values().filter(|observed| !unserved.contains(&observed.shard.id));
         let unserved = KeyRange::all().subtract(served.map(|observed| observed.shard.range.clone()).collect());
         let mut problems = Vec::new();
-        for (store, orphaned_ranges) in &self.orphaned_ranges {
+        for (store, orphaned_ranges) in &self.orphaned_replicas {
             let kept = orphaned_ranges.iter().map(|orphaned_range| &orphaned_range.shard.range);
             let last_copies = kept.flat_map(|kept| unserved.iter().filter_map(|range| range.intersection(kept)));
             let ranges: Vec<_> = last_copies.map(|range| format!("{range:?}")).collect();
@@ -167,7 +167,7 @@ impl Diagnosis {
                     format_list(&ranges)
                 ),
                 since_ms: None,
-                under_way: "they stay until their shard serves again, or a recovery goes on with them".into(),
+                action_under_way: "they stay until their shard serves again, or a recovery goes on with them".into(),
                 remedy: "keep the data folder of that node, and keep it running; see docs/disasters.md".into(),
             });
         }
@@ -234,7 +234,7 @@ impl Diagnosis {
     }
 
     /// Whether `ctl recover` has ever recreated a shard that had lost its quorum.
-    pub fn was_recovered(&self) -> bool {
+    pub fn was_recovered_from_quorum_loss(&self) -> bool {
         self.shards.values().any(|observed| observed.shard.epoch.follows_quorum_loss())
     }
 
@@ -306,7 +306,7 @@ impl Diagnosis {
         for ObservedShard { shard, has_leader, unhealthy_stores, failed_stores, .. } in self.shards.values() {
             let runs = |store| !failed_stores.contains(&store);
             let follows = |store| !unhealthy_stores.contains(&store);
-            shards.add_with_laggards(shard, *has_leader, |peer| runs(peer.store), |peer| follows(peer.store));
+            shards.count_shard_by_replica_health(shard, *has_leader, |peer| runs(peer.store), |peer| follows(peer.store));
             shard.peers.iter().for_each(|peer| *replicas.entry(peer.store).or_default() += 1);
         }
         let stores = self.poll.stores.iter().map(|(id, (info, _))| {
@@ -358,7 +358,7 @@ fn hot_key_notice(HotKey { key, shard, per_second }: &HotKey) -> Problem {
         severity: Severity::Notice,
         what: format!("the key {name} is hot: it gets about {per_second} requests a second, most of those to {shard}"),
         since_ms: None,
-        under_way: "nothing, since no split can spread the requests for one key".into(),
+        action_under_way: "nothing, since no split can spread the requests for one key".into(),
         remedy: "if it is slow, let clients spread its value over several keys, or watch it instead of polling".into(),
     }
 }

@@ -11,7 +11,7 @@ use crate::{
 const DELETE_LOST_COMMAND: &str = "`matrixkv ctl verify --delete-lost`";
 
 fn problem(code: ProblemCode, severity: Severity, what: String, under_way: &str, remedy: String) -> Problem {
-    Problem { code, severity, what, since_ms: None, under_way: under_way.into(), remedy }
+    Problem { code, severity, what, since_ms: None, action_under_way: under_way.into(), remedy }
 }
 
 fn format_keys<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
@@ -23,7 +23,7 @@ impl HealthPoll {
     /// because the shard's leader does not notice a stalled follower while there are no writes.
     pub(super) fn can_replicate(&self, store: StoreId, shard: ShardId) -> bool {
         let is_stalled = |disk: &DiskReport| disk.stalled_shards.iter().any(|(stalled, _)| *stalled == shard);
-        self.disks.get(&store).is_none_or(|disk| !disk.drops_entries && !is_stalled(disk))
+        self.disks.get(&store).is_none_or(|disk| !disk.is_dropping_raft_entries && !is_stalled(disk))
     }
 
     pub(super) fn disk_problems(&self) -> Vec<Problem> {
@@ -111,7 +111,7 @@ fn dropped_entries_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
                      quarter of its reserve are free";
     let remedy = "give its disk more space; deleting keys helps only while a majority takes entries, and once that \
                   much is free";
-    disk.drops_entries.then(|| {
+    disk.is_dropping_raft_entries.then(|| {
         let what = format!("{name} drops the entries of its leaders: less than half of its disk-reserve is free");
         problem(ProblemCode::DiskFull, Severity::Risk, what, under_way, remedy.into())
     })

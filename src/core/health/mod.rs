@@ -107,7 +107,7 @@ struct PollFindings {
     /// The connection error for each store that does not respond.
     connection_errors: BTreeMap<StoreId, String>,
     /// Stores whose node responds with a new data directory that has not registered as a store yet.
-    new_data_dirs: BTreeSet<StoreId>,
+    stores_with_new_data_dir: BTreeSet<StoreId>,
     /// The reason why Prophet does not respond.
     prophet_error: Option<String>,
     /// The problems that only the nodes' own health reports reveal, such as broken links, corrupt files and expiring
@@ -146,13 +146,13 @@ impl ShardCounts {
 
     /// Counts one shard. `serves` returns whether a replica is healthy.
     pub fn add(&mut self, shard: &Shard, has_leader: bool, serves: impl Fn(&Peer) -> bool) {
-        self.add_with_laggards(shard, has_leader, serves, |_| true);
+        self.count_shard_by_replica_health(shard, has_leader, serves, |_| true);
     }
 
     /// Counts one shard, distinguishing lagging replicas from failed ones. A replica for which `runs` is true counts
     /// towards the quorum, but is healthy only if `follows` is also true, meaning that it is known to follow its
     /// leader.
-    pub fn add_with_laggards(
+    pub fn count_shard_by_replica_health(
         &mut self,
         shard: &Shard,
         has_leader: bool,
@@ -191,7 +191,7 @@ impl ObservedCluster {
 
     fn health_with(
         &self,
-        PollFindings { connection_errors, new_data_dirs, prophet_error, problems: more }: PollFindings,
+        PollFindings { connection_errors, stores_with_new_data_dir: new_data_dirs, prophet_error, problems: more }: PollFindings,
     ) -> Health {
         let shards = [
             self.unavailable_problem(&new_data_dirs),
@@ -206,7 +206,7 @@ impl ObservedCluster {
             [
                 self.unresponsive_store_problem(store, connection_errors.get(&store.info.id)),
                 self.disk_full_problem(store),
-                quarantined(store),
+                quarantined_replicas_problem(store),
                 draining_problem(store),
             ]
             .into_iter()
@@ -316,7 +316,7 @@ impl ObservedCluster {
             what,
             // The quorum was lost when the last of the missing stores failed, so use the shortest downtime.
             since_ms: self.downtimes_ms(missing_stores).min(),
-            under_way: under_way.into(),
+            action_under_way: under_way.into(),
             remedy: remedy.into(),
         })
     }
@@ -328,7 +328,7 @@ impl ObservedCluster {
             severity: Severity::Outage,
             what: format!("{count} of {} shards have no leader", self.shards.total),
             since_ms: None,
-            under_way: "their replicas elect one, which takes seconds".into(),
+            action_under_way: "their replicas elect one, which takes seconds".into(),
             remedy: format!("if it lasts, `matrixkv ctl shard {} --explain` says more", first.0),
         })
     }
@@ -342,7 +342,7 @@ impl ObservedCluster {
                     severity: Severity::Notice,
                     what: "Prophet's leader is new, and still lacks heartbeats of some stores and shards".into(),
                     since_ms: None,
-                    under_way: "until then it repairs and moves nothing".into(),
+                    action_under_way: "until then it repairs and moves nothing".into(),
                     remedy: String::new(),
                 });
             }
@@ -366,7 +366,7 @@ impl ObservedCluster {
             severity: Severity::Risk,
             what: format!("Prophet does not answer{what}"),
             since_ms: silence.map(millis),
-            under_way: "shards that have their majority are served, but none is repaired, moved or split".into(),
+            action_under_way: "shards that have their majority are served, but none is repaired, moved or split".into(),
             remedy,
         })
     }
@@ -415,7 +415,7 @@ impl ObservedCluster {
             severity: Severity::Risk,
             what: format!("{count} of {} shards have fewer than {wanted} replicas in service{on}", self.shards.total),
             since_ms: self.downtimes_ms(missing_stores).max(),
-            under_way,
+            action_under_way: under_way,
             remedy,
         })
     }
@@ -437,7 +437,7 @@ impl ObservedCluster {
                 severity: Severity::Risk,
                 what: format!("{name} is gone: its node runs with another data folder, as {}", new.info.id),
                 since_ms: None,
-                under_way: replaced,
+                action_under_way: replaced,
                 remedy: String::new(),
             });
         }
@@ -461,7 +461,7 @@ impl ObservedCluster {
             severity,
             what: format!("{name} does not answer{}", cause.map_or_else(String::new, |reason| format!(" at {reason}"))),
             since_ms: silence.map(millis),
-            under_way,
+            action_under_way: under_way,
             remedy: format!("start it again, or repair its connections; if it is not to come back, {removal_advice}"),
         })
     }
@@ -499,7 +499,7 @@ impl ObservedCluster {
                 severity: Severity::Risk,
                 what: format!("{name}, a member of Prophet, does not answer this node"),
                 since_ms: None,
-                under_way: "Prophet still has a leader".into(),
+                action_under_way: "Prophet still has a leader".into(),
                 remedy: "ask another node, since this one may be cut off".into(),
             });
         }
@@ -508,7 +508,7 @@ impl ObservedCluster {
             severity: Severity::Risk,
             what: format!("{name}, a member of Prophet, does not answer"),
             since_ms: silence.map(millis),
-            under_way: format!("Prophet works with {responsive} of its {all} members, and needs {needed}"),
+            action_under_way: format!("Prophet works with {responsive} of its {all} members, and needs {needed}"),
             remedy: format!(
                 "start it again, or repair its connections. Give it an empty folder only if its disk is lost and all \
                  shards serve without it; if it is not to come back, `matrixkv ctl prophet remove {name}`, as in \
@@ -535,7 +535,7 @@ let wanted = self.shards.wanted_replicas;
                 severity: Severity::Risk,
                 what: format!("{} takes no writes: only the reserve of its disk is left", info.full_name()),
                 since_ms: None,
-                under_way: format!("{leaders}; it serves reads, and deletions until half of that reserve is used"),
+                action_under_way: format!("{leaders}; it serves reads, and deletions until half of that reserve is used"),
                 remedy: format!("give its disk more space, delete keys (long values free it soonest), compact the history of etcd's API \
                      (`etcdctl compact`), or {drain}. A small disk needs a lower limits.disk-reserve; see \"A disk is full\" \
                      in docs/disasters.md"),
@@ -556,13 +556,13 @@ let wanted = self.shards.wanted_replicas;
     }
 }
 
-fn quarantined(ObservedStore { info, quarantined, .. }: &ObservedStore) -> Option<Problem> {
+fn quarantined_replicas_problem(ObservedStore { info, quarantined, .. }: &ObservedStore) -> Option<Problem> {
     (*quarantined > 0).then(|| Problem {
         code: ProblemCode::Quarantined,
         severity: Severity::Risk,
         what: format!("replicas on {} are quarantined: {quarantined}", info.full_name()),
         since_ms: None,
-        under_way: "Prophet replaces them".into(),
+        action_under_way: "Prophet replaces them".into(),
         remedy: "the log of that node has the reason; its disk may be failing".into(),
     })
 }
@@ -582,7 +582,7 @@ fn draining_problem(ObservedStore { info, replicas, responsiveness, .. }: &Obser
         severity: Severity::Notice,
         what: format!("{} is being drained", info.full_name()),
         since_ms: None,
-        under_way,
+        action_under_way: under_way,
         remedy,
     })
 }
@@ -724,7 +724,7 @@ mod tests {
         }
         let problems = cluster.health().problems;
         assert!(problems[0].remedy.contains("`matrixkv ctl recover 1 2`"), "{problems:?}");
-        assert!(problems.iter().all(|problem| !problem.under_way.contains("being replaced")), "{problems:?}");
+        assert!(problems.iter().all(|problem| !problem.action_under_way.contains("being replaced")), "{problems:?}");
     }
 
     #[test]
@@ -734,7 +734,7 @@ mod tests {
             ProphetLeaderStatus::Unresponsive(None),
         );
         let new_data_dirs = [1, 2].map(StoreId).into();
-        let problems = cluster.health_with(PollFindings { new_data_dirs, ..PollFindings::default() }).problems;
+        let problems = cluster.health_with(PollFindings { stores_with_new_data_dir: new_data_dirs, ..PollFindings::default() }).problems;
         assert!(problems[0].remedy.contains("as damaged, `matrixkv ctl recover 1 2`"), "{problems:?}");
     }
 
@@ -742,7 +742,7 @@ mod tests {
     fn no_drain_is_advised_while_all_disks_are_full() {
         let mut cluster = observed([Responsiveness::Responsive; 4], active_leader());
         cluster.stores.values_mut().for_each(|store| store.info.available = 0);
-        let Problem { under_way, remedy, .. } = &cluster.health().problems[0];
+        let Problem { action_under_way: under_way, remedy, .. } = &cluster.health().problems[0];
         assert!(under_way.starts_with("no store has space") && !remedy.contains("drain"));
     }
 

@@ -21,7 +21,7 @@ const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 const NETWORK_HELP: &str = "check its advertised addresses, its certificate and the network between these nodes";
 
 fn problem(code: ProblemCode, severity: Severity, what: String, remedy: &str) -> Problem {
-    Problem { code, severity, what, since_ms: None, under_way: String::new(), remedy: remedy.into() }
+    Problem { code, severity, what, since_ms: None, action_under_way: String::new(), remedy: remedy.into() }
 }
 
 impl HealthPoll {
@@ -44,7 +44,7 @@ impl HealthPoll {
         let new_data_dirs = replaced.map(|(id, _)| *id).collect();
         PollFindings {
             connection_errors: causes.collect(),
-            new_data_dirs,
+            stores_with_new_data_dir: new_data_dirs,
             prophet_error: self.prophet_error.clone(),
             problems,
         }
@@ -107,7 +107,7 @@ impl HealthPoll {
                 shards.values().chain(latest.values()).any(has_both)
             };
             let others =
-                health_report.neighbours.iter().filter(|(other, is_heard)| !is_heard && self.has_responded(*other));
+                health_report.neighbour_reachability.iter().filter(|(other, is_heard)| !is_heard && self.has_responded(*other));
             let others: Vec<_> =
                 others.filter(|(other, _)| shares(*other)).map(|(other, _)| self.store_name(*other)).collect();
             (!others.is_empty())
@@ -212,7 +212,7 @@ fn note_problems(nodes: &[&HealthReport]) -> Vec<Problem> {
         HealthNote::ShuttingDown,
         HealthNote::VolatileData,
         HealthNote::OtherClusters,
-        HealthNote::IgnoresStores,
+        HealthNote::IgnoresOtherStores,
         HealthNote::SuspectConfig,
     ] {
         let mut by_text: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
@@ -245,7 +245,7 @@ fn note_problems(nodes: &[&HealthReport]) -> Vec<Problem> {
                     format!("on {names}: {text}"),
                     MULTIPLE_CLUSTERS_HELP,
                 ),
-                HealthNote::IgnoresStores => problem(
+                HealthNote::IgnoresOtherStores => problem(
                     ProblemCode::FolderIgnored,
                     Severity::Risk,
                     format!("ignored by {names}: {text}"),

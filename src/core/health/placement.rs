@@ -12,7 +12,7 @@ use crate::{
 const ZONES_HELP: &str = "see location-labels in docs/reference/scheduling.md";
 
 fn notice(code: ProblemCode, what: String, remedy: String) -> Problem {
-    Problem { code, severity: Severity::Notice, what, since_ms: None, under_way: String::new(), remedy }
+    Problem { code, severity: Severity::Notice, what, since_ms: None, action_under_way: String::new(), remedy }
 }
 
 impl HealthPoll {
@@ -40,7 +40,7 @@ impl HealthPoll {
         let probation = slow.probation.as_secs().max(1);
         Some(Problem {
             since_ms: Some(slow.slow_for.as_millis() as u64),
-            under_way: format!("leaders stay away from it until it has been quick for {probation} s more"),
+            action_under_way: format!("leaders stay away from it until it has been quick for {probation} s more"),
             ..notice(ProblemCode::SlowStore, format!("{name} has a {slow}"), remedy.into())
         })
     }

@@ -76,10 +76,10 @@ impl HealthPoll {
         let misses = |one: StoreId, other: StoreId| {
             let address = &self.stores[&other].0.raft_address;
             let Some((_, PollResponse::Report(node))) = self.stores.get(&one) else { return false };
-            let is_untried = node.store.iter().any(|own| !own.neighbours.contains(&(other, true)));
+            let is_untried = node.store.iter().any(|own| !own.neighbour_reachability.contains(&(other, true)));
             share_a_shard && one != other && is_untried
                 || node.unreachable.iter().any(|(unreachable, _)| unreachable == address)
-                || node.store.iter().any(|own| own.neighbours.contains(&(other, false)))
+                || node.store.iter().any(|own| own.neighbour_reachability.contains(&(other, false)))
         };
         let votes =
             |one: &StoreId| stores.iter().filter(|other| !misses(*one, **other) && !misses(**other, *one)).count();

@@ -78,7 +78,7 @@ impl HealthPoll {
             let known = leaders.entry(heartbeat.route.shard.id).or_insert(heartbeat);
             *known = if rank(known) < rank(heartbeat) { heartbeat } else { known };
         }
-        let neighbours = self.store_reports().flat_map(|health_report| &health_report.neighbours);
+        let neighbours = self.store_reports().flat_map(|health_report| &health_report.neighbour_reachability);
         let reachable_stores: BTreeSet<StoreId> =
             neighbours.filter(|(_, is_heard)| *is_heard).map(|(store, _)| *store).collect();
         let newest = self.newest_descriptors(leaders.values().map(|heartbeat| &heartbeat.route.shard));
@@ -226,7 +226,7 @@ mod tests {
             led_shards: vec![],
             leaderless: vec![],
             quarantined: vec![],
-            neighbours,
+            neighbour_reachability: neighbours,
             available: None,
         };
         let health_report = HealthReport {

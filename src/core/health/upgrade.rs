@@ -8,7 +8,7 @@ use crate::wire::{Problem, ProblemCode, Severity};
 impl ObservedCluster {
     /// Reports the nodes that run an older build than the others.
     pub(super) fn mixed_builds_problem(&self) -> Option<Problem> {
-        let newest = self.stores.values().map(|store| store.info.actual_build()).max()?;
+        let newest = self.stores.values().map(|store| store.info.newest_supported_version()).max()?;
         // A node that became unresponsive right after its upgrade has not persisted the new version, so it also blocks
         // the upgrade.
         let is_behind = |store: &&ObservedStore| {
@@ -16,7 +16,7 @@ impl ObservedCluster {
             // heartbeat carries the disk capacity, so a nonzero capacity shows that the version is known.
             let has_old_data_dir =
                 store.info.data_dir_version < newest && store.info.capacity > 0 && !is_holding_back_upgrade(store);
-            store.info.actual_build() < newest || store.responsiveness != Responsiveness::Responsive && has_old_data_dir
+            store.info.newest_supported_version() < newest || store.responsiveness != Responsiveness::Responsive && has_old_data_dir
         };
         let older = self.stores.values().filter(is_behind).map(|store| store.info.id).collect();
         let behind = self.store_names(&older);
@@ -25,7 +25,7 @@ impl ObservedCluster {
             severity: Severity::Notice,
             what: format!("the upgrade to a newer build waits for {behind}"),
             since_ms: None,
-            under_way: "all requests are served, but the newer build's features are off".into(),
+            action_under_way: "all requests are served, but the newer build's features are off".into(),
             remedy: "start these nodes with the newer build, or `matrixkv ctl remove-store` those that are gone".into(),
         })
     }
@@ -39,7 +39,7 @@ impl ObservedCluster {
             severity: Severity::Notice,
             what: format!("the upgrade to a newer build is held open by {}", self.store_names(&holding)),
             since_ms: None,
-            under_way: "all requests are served, but the newer build's features are off".into(),
+            action_under_way: "all requests are served, but the newer build's features are off".into(),
             remedy: "`matrixkv ctl upgrade --finish`, or roll the nodes back, see docs/upgrades.md".into(),
         })
     }

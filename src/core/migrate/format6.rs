@@ -48,7 +48,7 @@ pub(crate) const KEY_VERSION: u64 = 1;
 const ROW_HEADER: [u8; 2] = [0, KEY_VERSION as u8];
 
 /// The key prefix of a marker row in Prophet's metadata, which exists while the members' cluster settings may differ.
-pub(crate) const LOCAL_SETTINGS_MARKER: u8 = b'f';
+pub(crate) const UNSYNCED_SETTINGS_KEY_PREFIX: u8 = b'f';
 
 /// The cluster version after converting from format 6. It is a fixed value, since Prophet members that are migrated by
 /// different builds must end up identical.
@@ -168,7 +168,7 @@ struct OldShard {
     stats: OldShardStats,
     /// A prepared split: the split key, the id of the new shard, and the stats of the changes to keys before the split
     /// key.
-    preparation: Option<(Bytes, ShardId, OldShardStats)>,
+    prepared_split: Option<(Bytes, ShardId, OldShardStats)>,
 }
 
 /// The node record in format 6. The last two fields are the node's name and its replica id in Prophet's raft group.
@@ -232,7 +232,7 @@ pub(crate) fn convert_prophet_command(old: &[u8]) -> Result<Vec<u8>, CodecError>
 
 impl Convert for FileKind {
     fn rows<'a>(&'a self, old: &'a View, table: Table) -> Result<Rows<'a>, EngineError> {
-        Converter { old, content: self }.rows(table)
+        Converter { old, file_kind: self }.rows(table)
     }
 }
 
@@ -241,7 +241,7 @@ impl Convert for FileKind {
 struct Converter<'a> {
     /// A view of the file in format 6.
     old: &'a View,
-    content: &'a FileKind,
+    file_kind: &'a FileKind,
 }
 
 impl<'a> Converter<'a> {
@@ -254,7 +254,7 @@ impl<'a> Converter<'a> {
                 new => Ok((key, new?)),
             }
         });
-        let added = match (table, self.content) {
+        let added = match (table, self.file_kind) {
             (Table::Data, FileKind::Prophet(_)) if self.has_metadata()? => Some(local_settings_row()),
             // Store an empty user list. The node then knows that there are no users, and can serve before it has
             // reached Prophet.
@@ -280,7 +280,7 @@ impl<'a> Converter<'a> {
     }
 
     fn convert(&self, table: Table, key: &[u8], old: &[u8]) -> Result<Vec<u8>, EngineError> {
-        Ok(match (table, self.content) {
+        Ok(match (table, self.file_kind) {
             (Table::Log | Table::Hard | Table::Tombstone | Table::Headers, _) => old.to_vec(),
             (Table::Data | Table::Stage, FileKind::Store) => [&ROW_HEADER, old].concat(),
             (Table::Data | Table::Stage, FileKind::Prophet(_)) => match key.first() {
@@ -301,7 +301,7 @@ impl<'a> Converter<'a> {
     }
 
     fn convert_group(&self, (numbers, voters, learners, old): OldGroupRow) -> Result<Vec<u8>, EngineError> {
-        let machine = match self.content {
+        let machine = match self.file_kind {
             FileKind::Store => {
                 self.convert_shard(&old, |range| self.checksum_delta(Table::Data, &range.start, &range.end, 0))
             }
@@ -326,7 +326,7 @@ impl<'a> Converter<'a> {
     ) -> Result<Vec<u8>, EngineError> {
         let mut row: OldShard = decode(old)?;
         row.stats.1 = row.stats.1.wrapping_add(checksum_delta(&row.shard.range)?);
-        row.preparation = row.preparation.map(|(key, shard, _)| (key, shard, OldShardStats::default()));
+        row.prepared_split = row.prepared_split.map(|(key, shard, _)| (key, shard, OldShardStats::default()));
         Ok(encode(&(row, KEY_VERSION)))
     }
 
@@ -374,7 +374,7 @@ fn hash(key: &[u8], row: &[u8]) -> u64 {
 }
 
 fn local_settings_row() -> Row {
-    ([&[LOCAL_SETTINGS_MARKER][..], &0u64.to_be_bytes()].concat(), encode(&()))
+    ([&[UNSYNCED_SETTINGS_KEY_PREFIX][..], &0u64.to_be_bytes()].concat(), encode(&()))
 }
 
 /// Converts the node record. The Prophet membership is encoded as an `Option`. The version history starts empty, since

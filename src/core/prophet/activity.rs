@@ -20,7 +20,7 @@ pub(super) struct Traffic {
     /// When load-based scheduling next evaluates the stores' request samples.
     pub next_round: Instant,
     /// Requests per second of each busy shard, which is one whose rate reaches a fixed fraction of `split-load`.
-    pub busy_rates: BTreeMap<ShardId, f64>,
+    pub busy_shard_request_rates: BTreeMap<ShardId, f64>,
     /// When each shard was last busy.
     pub last_busy_at: BTreeMap<ShardId, Instant>,
     /// The candidate split key of each shard whose request rate exceeds `split-load`.
@@ -37,7 +37,7 @@ pub(super) struct Traffic {
 pub(super) struct SplitCandidate {
     pub key: Bytes,
     /// The shard's epoch version when the key was chosen.
-    pub version: u64,
+    pub epoch_version: u64,
     pub chosen_at: Instant,
     /// Consecutive rounds of load-based scheduling in which the shard exceeded `split-load`, including the round that
     /// chose the key.
@@ -46,7 +46,7 @@ pub(super) struct SplitCandidate {
 
 impl Traffic {
     pub fn is_busy(&self, shard: ShardId) -> bool {
-        self.busy_rates.contains_key(&shard)
+        self.busy_shard_request_rates.contains_key(&shard)
     }
 
     /// Returns the time since the shard was last busy, or `Duration::MAX` if there is no record of that.
@@ -62,8 +62,8 @@ impl Traffic {
     pub fn key_rates(&self) -> BTreeMap<ShardId, BTreeMap<Bytes, f64>> {
         let mut rates = BTreeMap::<ShardId, BTreeMap<Bytes, f64>>::new();
         for (report, _) in self.reports.values() {
-            for (shard, key) in &report.samples {
-                *rates.entry(*shard).or_default().entry(key.clone()).or_default() += rate_of_sample(report);
+            for (shard, key) in &report.sampled_keys {
+                *rates.entry(*shard).or_default().entry(key.clone()).or_default() += request_rate_per_sample(report);
             }
         }
         rates
@@ -75,9 +75,9 @@ impl Traffic {
         let mut left = 0.0_f64;
         let mut right = 0.0;
         for (report, _) in self.reports.values().filter(|(report, at)| at.since(candidate.chosen_at) >= report.window) {
-            for (_, key) in report.samples.iter().filter(|(sampled, _)| *sampled == shard) {
+            for (_, key) in report.sampled_keys.iter().filter(|(sampled, _)| *sampled == shard) {
                 let side = if *key < candidate.key { &mut left } else { &mut right };
-                *side += rate_of_sample(report);
+                *side += request_rate_per_sample(report);
             }
         }
         (left + right > 0.0).then(|| left.min(right) / (left + right))
@@ -85,7 +85,7 @@ impl Traffic {
 }
 
 /// Returns the requests per second that one sample of the report represents.
-fn rate_of_sample(Activity { window, requests, samples, .. }: &Activity) -> f64 {
+fn request_rate_per_sample(Activity { window, requests, sampled_keys: samples, .. }: &Activity) -> f64 {
     *requests as f64 / window.as_secs_f64().max(0.001) / samples.len() as f64
 }
 
@@ -94,9 +94,9 @@ fn rate_of_sample(Activity { window, requests, samples, .. }: &Activity) -> f64 
 pub(super) struct MergeTracker {
     /// The merges that Prophet has told shard leaders to perform. Each merge has an entry for both of its shards, which
     /// holds the id of the right-hand shard and the time when the merge was requested.
-    pub requested: BTreeMap<ShardId, (ShardId, Instant)>,
+    pub requested_merges: BTreeMap<ShardId, (ShardId, Instant)>,
     /// The merged shards that this leader has proposed to drop from the metadata, with the time of the proposal.
-    pub dropping: BTreeMap<ShardId, Instant>,
+    pub pending_metadata_drops: BTreeMap<ShardId, Instant>,
     /// Shards that were dropped from the metadata as merged, but whose leader still sends heartbeats. Each has its key
     /// range and the time of its last heartbeat.
     pub merged_but_reporting: BTreeMap<ShardId, (KeyRange, Instant)>,

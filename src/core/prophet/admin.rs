@@ -28,7 +28,7 @@ impl Prophet {
             return Some(self.unallocated_id_error(request).map_or_else(later, ProphetReply::Refused));
         }
         if let AdminRequest::GiveUp(store) = request
-            && let Some(reason) = self.give_up_retry_reason(store)
+            && let Some(reason) = self.reason_to_delay_give_up(store)
         {
             return Some(ProphetReply::RetryLater(reason));
         }
@@ -54,7 +54,7 @@ impl Prophet {
             AdminRequest::RemoveStore(store) if self.known_store_state(store) == Ok(StoreState::Removed) => Ok(None),
             AdminRequest::RemoveStore(store) => self.check_removal(store).map(|()| Some((store, StoreState::Removed))),
             AdminRequest::GiveUp(store) if self.is_store_gone(store) => Ok(None),
-            AdminRequest::GiveUp(store) => self.check_give_up(store).map(|()| Some((store, StoreState::Lost))),
+            AdminRequest::GiveUp(store) => self.check_may_declare_lost(store).map(|()| Some((store, StoreState::Lost))),
             AdminRequest::RemoveMember(_) => unreachable!("RemoveMember is handled above"),
         };
         match result {
@@ -83,7 +83,7 @@ impl Prophet {
     pub(super) fn replan_admin_command(&mut self, shard: ShardId, goal: ShardStep) {
         let result = match goal {
             ShardStep::TransferLeader(peer) => self.transfer_leader(shard, peer.store),
-            ShardStep::Put(peer) => self.add_replica(shard, peer.store),
+            ShardStep::PutPeer(peer) => self.add_replica(shard, peer.store),
             ShardStep::Remove(peer) => self.remove_replica(shard, peer.store),
         };
         if let Err(reason) = result {
@@ -99,7 +99,7 @@ impl Prophet {
         use AdminRequest::*;
         if let TransferLeader(shard, store) | AddReplica(shard, store) | RemoveReplica(shard, store) = request
             && self.known_store_state(store).is_ok()
-            && let Some(reason) = self.unreported_reason(shard)
+            && let Some(reason) = self.reason_to_await_heartbeat(shard)
         {
             return ProphetReply::RetryLater(reason);
         }
@@ -117,23 +117,23 @@ impl Prophet {
     /// Records that the id `shard` was allocated for a split, so that an admin command for that shard is retried rather
     /// than rejected until the shard reports.
     pub(super) fn record_split_shard_id(&mut self, shard: ShardId) {
-        self.leader.view_mut().split_ids.insert(shard, self.now);
-        if self.leader.view().split_ids.len() > SPLIT_IDS_MAX {
-            self.leader.view_mut().split_ids.pop_first();
+        self.leader.view_mut().allocated_split_ids.insert(shard, self.now);
+        if self.leader.view().allocated_split_ids.len() > SPLIT_IDS_MAX {
+            self.leader.view_mut().allocated_split_ids.pop_first();
         }
     }
 
     /// Returns a reason to retry later if `shard` exists or is being split off, but has not reported to this leader
     /// yet.
-    pub(super) fn unreported_reason(&self, shard: ShardId) -> Option<String> {
+    pub(super) fn reason_to_await_heartbeat(&self, shard: ShardId) -> Option<String> {
         let meta = self.meta()?;
-        if self.leader.view().shards.contains_key(&shard) || meta.dropped_start_key(shard).is_some() {
+        if self.leader.view().shards.contains_key(&shard) || meta.start_key_of_dropped_shard(shard).is_some() {
             return None;
         }
         let is_new = self
             .leader
             .view()
-            .split_ids
+            .allocated_split_ids
             .get(&shard)
             .is_some_and(|allocated_at| self.now.since(*allocated_at) < self.warmup_timeout());
         (is_new || meta.shards().contains_key(&shard)).then(|| format!("{shard} has no leader that Prophet knows of"))
@@ -305,7 +305,7 @@ impl Prophet {
     }
 
     /// Returns a reason to retry later if this leader is new and still waiting for the store's first heartbeat.
-    fn give_up_retry_reason(&self, store: StoreId) -> Option<String> {
+    fn reason_to_delay_give_up(&self, store: StoreId) -> Option<String> {
         let is_new = !self.leader.view().stores.contains_key(&store) && self.may_be_running(store);
         is_new.then(|| format!("Prophet's leader is new and waits for a heartbeat of {}", self.store_name(store)))
     }
@@ -316,7 +316,7 @@ impl Prophet {
     }
 
     /// Checks that `store` may be declared lost. A store that still sends heartbeats has its data, so it is rejected.
-    fn check_give_up(&self, store: StoreId) -> Result<(), Rejection> {
+    fn check_may_declare_lost(&self, store: StoreId) -> Result<(), Rejection> {
         self.known_store_state(store)?;
         if !self.may_be_running(store) {
             return Ok(());
@@ -349,7 +349,7 @@ impl Prophet {
         let heartbeat = match self.last_heartbeat(shard) {
             Ok(heartbeat) => heartbeat,
             Err(reason) => {
-                let blocked = self.leader.view().blocked.get(&shard).ok_or(reason)?;
+                let blocked = self.leader.view().blocked_repairs.get(&shard).ok_or(reason)?;
                 return Ok(vec![format!("nothing can be done: {blocked}")]);
             }
         };
@@ -361,7 +361,7 @@ impl Prophet {
             let next = &info.steps[operator.steps_done.min(info.steps.len() - 1)];
             lines.push(format!("operator {} ({}): {} is next", info.kind, info.reason, next));
         }
-        if let Some(reason) = self.leader.view().blocked.get(&shard) {
+        if let Some(reason) = self.leader.view().blocked_repairs.get(&shard) {
             lines.push(format!("nothing can be done: {reason}"));
         }
         for (replica, silent) in &heartbeat.down {

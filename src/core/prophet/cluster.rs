@@ -85,7 +85,7 @@ pub struct Cluster<'a> {
     /// The lowest voter count of any shard, while replicas are being rebuilt after a restore from volume snapshots.
     /// Shards with this few voters may get a replica even on a store above `low-space-ratio`: the restore destroyed all
     /// but one replica of each shard, and the disks had room for those replicas before.
-    pub restore_min_voters: Option<usize>,
+    pub fewest_voters_during_restore: Option<usize>,
     /// The leader's in-memory state, built from heartbeats.
     pub view: &'a ClusterView,
     /// The current time.
@@ -115,8 +115,8 @@ impl Cluster<'_> {
         let (key, limit, running) = match kind {
             OperatorKind::Repair => ("replica-schedule-limit", self.settings.repair_limit, running(&[kind])),
             OperatorKind::BalanceLeaders => ("leader-schedule-limit", self.settings.leader_limit, running(&[kind])),
-            OperatorKind::BalanceShards | OperatorKind::Location => {
-                let both = running(&[OperatorKind::BalanceShards, OperatorKind::Location]);
+            OperatorKind::BalanceShards | OperatorKind::SpreadLocations => {
+                let both = running(&[OperatorKind::BalanceShards, OperatorKind::SpreadLocations]);
                 ("resource-schedule-limit", self.settings.shard_limit, both)
             }
             OperatorKind::Admin => return None,
@@ -182,7 +182,7 @@ impl Cluster<'_> {
             // Count the space used since the previous heartbeat as free, so that a store sheds replicas one heartbeat
             // after it becomes full. Several disks may fill up together, and the delay lets the target stores report
             // that they are full too.
-            outgoing.chain([report.reclaimable.bytes, report.newly_used_bytes]).fold(available, u64::saturating_add)
+            outgoing.chain([report.reclaimable.bytes, report.disk_usage_growth_bytes]).fold(available, u64::saturating_add)
         };
         self.space_level_with_free(store, free) == SpaceLevel::Full
     }
@@ -225,7 +225,7 @@ impl Cluster<'_> {
 
     /// Returns how far `store` is from the nearest of `others`: the number of location labels after their common
     /// prefix. A difference in the first label therefore counts most.
-    pub fn isolation(&self, store: StoreId, others: impl Iterator<Item = StoreId>) -> usize {
+    pub fn isolation_level(&self, store: StoreId, others: impl Iterator<Item = StoreId>) -> usize {
         let labels = self.location_labels().len();
         let shared = |other| self.location_of(store).zip(self.location_of(other)).take_while(|(a, b)| a == b).count();
         others.map(|other| labels - shared(other)).min().unwrap_or(labels)
@@ -267,7 +267,7 @@ impl Cluster<'_> {
         }
         let size = self.view.shard_size(shard.id);
         let ranked = eligible.into_iter().map(|store| {
-            let rank = (self.isolation(store, remaining_stores()), Reverse(self.space_level_after_add(store, size)));
+            let rank = (self.isolation_level(store, remaining_stores()), Reverse(self.space_level_after_add(store, size)));
             (rank, self.load_score_after_add(store, self.replica_weight(size)), store)
         });
         let Some(((isolation, _), _, best)) =
@@ -280,7 +280,7 @@ impl Cluster<'_> {
             )));
         };
         let is_awaited =
-            |store| self.isolation(store, remaining_stores()) > isolation && self.is_temporarily_busy(shard, store);
+            |store| self.isolation_level(store, remaining_stores()) > isolation && self.is_temporarily_busy(shard, store);
         match blocked.into_iter().find(|(store, _)| is_awaited(*store)) {
             Some((store, reason)) => {
                 Err(Rejection(format!("it waits for {store}, which keeps its replicas further apart: {reason}")))
@@ -308,7 +308,7 @@ impl Cluster<'_> {
     }
 
     /// Whether `store` could host a new replica in place of its own quarantined one.
-    pub fn can_replace_in_place(&self, store: StoreId) -> bool {
+    pub fn can_replace_quarantined_replica(&self, store: StoreId) -> bool {
         self.store_state(store) == StoreState::Up && self.is_alive(store) && !self.is_full(store)
     }
 
@@ -355,7 +355,7 @@ impl Cluster<'_> {
         // shard must get its second replica before any gets its third.
         let voters = shard.voters().count();
         let is_rebuilding =
-            self.restore_min_voters.is_some_and(|fewest| voters <= fewest) && voters < self.settings.max_replicas;
+            self.fewest_voters_during_restore.is_some_and(|fewest| voters <= fewest) && voters < self.settings.max_replicas;
         planted!(RestoreOneReplica, let is_rebuilding = false);
         let fits = || {
             let needed = |report: &ReportedStore| needed_bytes(report, self.view.shard_size(shard.id));
@@ -368,7 +368,7 @@ impl Cluster<'_> {
     }
 
     /// Counts the replicas of at least `bytes` that operators are adding to `store` and that have not caught up yet.
-    fn incoming_snapshots(&self, store: StoreId, bytes: u64) -> u64 {
+    fn count_incoming_snapshots(&self, store: StoreId, bytes: u64) -> u64 {
         let is_sent = |shard: ShardId, peer: &Peer| {
             let heartbeat = self.view.shards.get(&shard);
             let counts = heartbeat
@@ -388,18 +388,18 @@ impl Cluster<'_> {
         if self.view.is_quarantined(shard.id, &Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner }) {
             return Some(format!("{store} has one that cannot be read, and has not destroyed it yet"));
         }
-        self.target_blocker_with_space(self.has_space_for(shard, store), store)
+        self.target_blocker_given_space(self.has_space_for(shard, store), store)
     }
 
     /// Returns the reason why balancing cannot move any replica to `store` now, if any.
     pub fn target_blocker(&self, store: StoreId) -> Option<String> {
-        self.target_blocker_with_space(!self.is_full(store), store)
+        self.target_blocker_given_space(!self.is_full(store), store)
     }
 
-    fn target_blocker_with_space(&self, has_space: bool, store: StoreId) -> Option<String> {
+    fn target_blocker_given_space(&self, has_space: bool, store: StoreId) -> Option<String> {
         let pending = self.view.load(store).pending_learners;
-        let snapshots = self.incoming_snapshots(store, SMALL_SNAPSHOT_BYTES);
-        let pending = pending.max(self.incoming_snapshots(store, 0));
+        let snapshots = self.count_incoming_snapshots(store, SMALL_SNAPSHOT_BYTES);
+        let pending = pending.max(self.count_incoming_snapshots(store, 0));
         match self.store_state(store) {
             StoreState::Up if !self.is_alive(store) => Some(format!("{store} is silent")),
             StoreState::Up if !has_space => Some(format!("{store} is full")),

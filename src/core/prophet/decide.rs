@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Fraction of stores and shards from which a new leader needs a heartbeat before it schedules anything.
-const WARMUP_FRACTION: f64 = 0.8;
+const WARMUP_HEARTBEAT_FRACTION: f64 = 0.8;
 /// Minimum time that a new replica gets to catch up. Long enough to send the snapshot of a large shard over a slow
 /// link.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -32,7 +32,7 @@ const RECHECK_BATCH_SIZE: usize = 16;
 /// Maximum number of operators that one scheduler starts per scheduling round.
 const OPERATORS_PER_CYCLE: Threshold<usize> = threshold!("started-operators", 64);
 /// Maximum number of recent decisions kept for administrators.
-const DECISIONS_MAX: usize = 64;
+const RECENT_DECISIONS_MAX: usize = 64;
 
 impl Prophet {
     pub(super) fn scheduling_view(&self) -> Option<Cluster<'_>> {
@@ -44,7 +44,7 @@ impl Prophet {
             settings,
             stores,
             location_counts,
-            restore_min_voters: meta.is_restoring().then(|| self.leader.view().fewest_voters.max(1)),
+            fewest_voters_during_restore: meta.is_restoring().then(|| self.leader.view().fewest_voters.max(1)),
             view: self.leader.view(),
             now: self.now,
         })
@@ -55,7 +55,7 @@ impl Prophet {
         let Some(meta) = self.meta() else { return false };
         let is_expected = |store: &&StoreInfo| !store.state.is_gone() && store.state != StoreState::Down;
         let stores = || meta.stores().values().filter(is_expected).count();
-        let most = |reported: usize, all: usize| reported as f64 >= all as f64 * WARMUP_FRACTION;
+        let most = |reported: usize, all: usize| reported as f64 >= all as f64 * WARMUP_HEARTBEAT_FRACTION;
         // This runs for every shard heartbeat, so count the stores only if the cheaper checks do not decide.
         self.now.since(self.leader.view().leader_since) > self.warmup_timeout()
             || most(self.leader.view().shards.len(), meta.shards().len())
@@ -81,12 +81,12 @@ impl Prophet {
         if self.has_enough_heartbeats() {
             self.run_checkers(shard);
         }
-        self.take_order(shard)
+        self.take_operator_command(shard)
     }
 
     /// Returns the operator step to send to the leader of `shard` now. A step that is not safe yet stays marked as
     /// unsent, so that it goes out as soon as it becomes safe, without waiting for the shard's next heartbeat.
-    fn take_order(&mut self, shard: ShardId) -> Option<OperatorCommand> {
+    fn take_operator_command(&mut self, shard: ShardId) -> Option<OperatorCommand> {
         let order = self.next_safe_order(shard);
         let is_withheld = order.is_none() && self.leader.view().operators.get(shard).is_some();
         self.leader.get_mut().set_has_unsent_step(shard, is_withheld);
@@ -97,14 +97,14 @@ impl Prophet {
     /// it is unsafe to send now.
     fn next_safe_order(&self, shard: ShardId) -> Option<OperatorCommand> {
         let operator = self.leader.view().operators.get(shard)?;
-        let order = operator.order(shard);
+        let order = operator.current_command(shard);
         (self.is_order_safe(&order) && !self.removes_live_voter_first(shard, operator)).then_some(order)
     }
 
     /// Whether the operator's next step would remove a live voter while keeping one whose store is down. Always false
     /// for admin operators.
     fn removes_live_voter_first(&self, shard: ShardId, operator: &Operator) -> bool {
-        let ShardStep::Remove(leaving) = operator.order(shard).step else { return false };
+        let ShardStep::Remove(leaving) = operator.current_command(shard).step else { return false };
         let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader.view().shards.get(&shard)) else {
             return false;
         };
@@ -142,8 +142,8 @@ impl Prophet {
             },
         };
         match blocked {
-            Some(reason) => drop(self.leader.view_mut().blocked.insert(shard, reason)),
-            None => drop(self.leader.view_mut().blocked.remove(&shard)),
+            Some(reason) => drop(self.leader.view_mut().blocked_repairs.insert(shard, reason)),
+            None => drop(self.leader.view_mut().blocked_repairs.remove(&shard)),
         }
     }
 
@@ -165,7 +165,7 @@ impl Prophet {
     /// shards](Self::patrol).
     pub(super) fn recheck_blocked(&mut self) {
         if self.has_enough_heartbeats() {
-            let blocked: Vec<_> = self.leader.view().blocked.keys().copied().take(RECHECK_BATCH_SIZE).collect();
+            let blocked: Vec<_> = self.leader.view().blocked_repairs.keys().copied().take(RECHECK_BATCH_SIZE).collect();
             blocked.into_iter().for_each(|shard| self.run_checkers(shard));
         }
     }
@@ -199,9 +199,9 @@ impl Prophet {
             None => None,
         };
         let peer = |replica: Option<ReplicaId>| replica.and_then(|replica| known.peer(replica)).copied();
-        let voter = |peer: Peer| ShardStep::Put(Peer { role: PeerRole::Voter, ..peer });
+        let voter = |peer: Peer| ShardStep::PutPeer(Peer { role: PeerRole::Voter, ..peer });
         let mut steps = Vec::new();
-        steps.extend(new.map(ShardStep::Put));
+        steps.extend(new.map(ShardStep::PutPeer));
         steps.extend(new.map(voter));
         steps.extend(peer(draft.promote).map(voter));
         steps.extend(peer(draft.transfer_to).map(ShardStep::TransferLeader));
@@ -222,7 +222,7 @@ impl Prophet {
             step_started_at: created_at,
             conf_ver,
         };
-        self.leader.view_mut().blocked.remove(&shard);
+        self.leader.view_mut().blocked_repairs.remove(&shard);
         self.leader.view_mut().operators.start(shard, operator, self.now);
         self.leader.get_mut().set_has_unsent_step(shard, true);
         Ok(())
@@ -231,8 +231,8 @@ impl Prophet {
     /// Logs a decision, and adds it to the list of recent decisions shown to administrators.
     pub(super) fn record_decision(&mut self, decision: String) {
         log::info!("Prophet: {decision}");
-        self.leader.view_mut().decisions.push_front((self.now, decision.clone()));
-        self.leader.view_mut().decisions.truncate(DECISIONS_MAX);
+        self.leader.view_mut().recent_scheduling_decisions.push_front((self.now, decision.clone()));
+        self.leader.view_mut().recent_scheduling_decisions.truncate(RECENT_DECISIONS_MAX);
         self.log_decision(DecisionKind::Other, decision);
     }
 
@@ -254,7 +254,7 @@ impl Prophet {
             leader.is_some_and(|leader| leader.store == store)
         };
         let shards: Vec<_> = self.leader.get().shards_with_unsent_step().filter(leads).collect();
-        shards.into_iter().filter_map(|shard| self.take_order(shard)).collect()
+        shards.into_iter().filter_map(|shard| self.take_operator_command(shard)).collect()
     }
 
     /// Cancels operators that are unsafe or have timed out, then runs the periodic check of all shards and the

@@ -70,7 +70,7 @@ impl Prophet {
                 let heartbeat = self.leader.view().shards.get(&order.shard);
                 heartbeat.is_some_and(|heartbeat| cluster.may_remove(heartbeat, &peer))
             }
-            ShardStep::Put(peer) => {
+            ShardStep::PutPeer(peer) => {
                 let is_saved = meta.shards().get(&order.shard).is_some_and(|shard| shard.peer(peer.replica).is_some());
                 planted!(RemoveNeededStore, let is_saved = true);
                 // Never add or promote a replica on a lost or removed store. Such an operator is cancelled, but only at

@@ -20,8 +20,8 @@ impl Prophet {
             members: meta.members(),
             silent_members: self.group.status().silent,
             settings: meta.settings().clone(),
-            repairs: self.has_enough_heartbeats().then(|| self.leader.view().operators.count(OperatorKind::Repair)),
-            blocked: self.first_unrepairable_shard(),
+            repairs_in_progress: self.has_enough_heartbeats().then(|| self.leader.view().operators.count(OperatorKind::Repair)),
+            first_unrepairable_shard: self.first_unrepairable_shard(),
         }
     }
 
@@ -33,7 +33,7 @@ impl Prophet {
             store.state == StoreState::Up && self.store_responsiveness(store.id) == Responsiveness::Responsive
         };
         let candidates: Vec<StoreId> = cluster.stores.values().filter(is_usable).map(|store| store.id).collect();
-        self.leader.view().blocked.keys().filter_map(|shard| self.leader.view().shards.get(shard)).find_map(
+        self.leader.view().blocked_repairs.keys().filter_map(|shard| self.leader.view().shards.get(shard)).find_map(
             |heartbeat| {
                 let shard = &heartbeat.route.shard;
                 let has_learner = shard.peers.iter().any(|peer| peer.role == PeerRole::Learner);

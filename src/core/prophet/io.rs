@@ -53,7 +53,7 @@ pub enum Input {
     /// A notice from another member that the given replica was removed from the group.
     Removed(ReplicaId),
     /// A notice from another member that the given replica was replaced, and that its node may join again.
-    Replaced(ReplicaId),
+    MemberReplacedNotice(ReplicaId),
     /// A node of another cluster sent a raft message to this member's peer address, which means that the other cluster
     /// counts this node as a member.
     ForeignCluster(ClusterId),
@@ -96,14 +96,14 @@ pub enum Send {
         is_forwarded: bool,
     },
     /// Notifies a replica that it was removed.
-    Removed {
+    MemberRemovedNotice {
         /// The removed replica's peer address.
         address: String,
         /// The removed replica's id.
         id: ReplicaId,
     },
     /// Notifies a replica that it was replaced.
-    Replaced {
+    MemberReplacedNotice {
         /// The replaced replica's peer address.
         address: String,
         /// The replaced replica's id.
@@ -134,7 +134,7 @@ pub enum MemberExit {
     /// loss. Its node rejoins under a new id.
     Replaced,
     /// The node belongs to the given cluster, but is running a second, small cluster that was bootstrapped by mistake.
-    SecondCluster(ClusterId),
+    BootstrappedSecondCluster(ClusterId),
     /// The member's log has diverged from the leader's.
     LogDiverged(LogDivergence),
     /// The member has joined a cluster that runs an older release.

@@ -65,7 +65,7 @@ pub(super) struct LeaderState {
     /// is recovering shards.
     recovery_round: Option<RecoveryRound>,
     /// Whether this leader has found that every shard has been recovered after a restore from volume snapshots.
-    pub has_restored_shards: bool,
+    pub has_recovered_all_shards: bool,
     /// The shard at which the patrol (the periodic check of all shards) resumes. `None` between patrols.
     patrol_cursor: Option<ShardId>,
     /// How far each balancing scheduler has got in its scan of the stores.
@@ -82,7 +82,7 @@ impl LeaderState {
             is_reserving_ids: false,
             next_heartbeat_save,
             recovery_round: None,
-            has_restored_shards: false,
+            has_recovered_all_shards: false,
             patrol_cursor: None,
             scheduler_scans: Default::default(),
         }

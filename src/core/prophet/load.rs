@@ -21,11 +21,11 @@ use crate::{
 const HOT_ROUNDS_BEFORE_SPLIT: u32 = 5;
 /// Fraction of `split-load` at which a shard counts as busy. A busy shard is not merged, and its leader is placed by
 /// load.
-const BUSY_FRACTION: f64 = 0.25;
+const BUSY_SPLIT_LOAD_FRACTION: f64 = 0.25;
 /// A shard is split only if its request rate exceeds this multiple of the average rate per store.
 const HOT_SHARD_FACTOR: f64 = 1.5;
 /// Minimum fraction of a shard's requests that each half of a split must receive.
-const SPLIT_FRACTION_MIN: f64 = 0.25;
+const SPLIT_HALF_LOAD_FRACTION_MIN: f64 = 0.25;
 /// After a leader transfer, the target's request rate must be at most this fraction of the source's rate before it. The
 /// margin allows for sampling error.
 const TARGET_LOAD_RATIO_MAX: f64 = 0.8;
@@ -39,7 +39,7 @@ fn median_split_key(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
         Some((smaller, key))
     });
     let (smaller, key) = smaller_halves.max_by(|a, b| a.0.total_cmp(&b.0))?;
-    (smaller >= rate * SPLIT_FRACTION_MIN).then(|| key.clone())
+    (smaller >= rate * SPLIT_HALF_LOAD_FRACTION_MIN).then(|| key.clone())
 }
 
 impl Prophet {
@@ -51,7 +51,7 @@ impl Prophet {
             return Vec::new();
         }
         let mut orders = self.order_merges(store, &std::mem::take(&mut activity.idle_shards));
-        match activity.samples.is_empty() {
+        match activity.sampled_keys.is_empty() {
             true => drop(self.leader.view_mut().traffic.reports.remove(&store)),
             false => drop(self.leader.view_mut().traffic.reports.insert(store, (activity, self.now))),
         }
@@ -60,7 +60,7 @@ impl Prophet {
         let is_led = |order: &mut SplitOrMergeCommand| leader(order.shard).is_some_and(|leader| leader.store == store);
         for order in view.traffic.pending_splits.extract_if(.., is_led).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet orders a split by load");
-            let rate = self.leader.view().traffic.busy_rates.get(&order.shard).copied().unwrap_or_default();
+            let rate = self.leader.view().traffic.busy_shard_request_rates.get(&order.shard).copied().unwrap_or_default();
             self.record_decision(format!("{} is split by load: it receives {rate:.0} requests a second", order.shard));
             self.leader.view_mut().traffic.split_candidates.remove(&order.shard);
             orders.push(order);
@@ -87,13 +87,13 @@ impl Prophet {
         let rates = traffic.key_rates();
         let mut was_hot = std::mem::take(&mut traffic.split_candidates);
         let total: f64 = rates.values().flat_map(BTreeMap::values).sum();
-        (traffic.busy_rates, traffic.hot_keys, traffic.pending_splits) = Default::default();
+        (traffic.busy_shard_request_rates, traffic.hot_keys, traffic.pending_splits) = Default::default();
         for (shard, keys) in rates {
             let rate: f64 = keys.values().sum();
-            let Some(heartbeat) = view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_FRACTION) else {
+            let Some(heartbeat) = view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_SPLIT_LOAD_FRACTION) else {
                 continue;
             };
-            traffic.busy_rates.insert(shard, rate);
+            traffic.busy_shard_request_rates.insert(shard, rate);
             traffic.last_busy_at.insert(shard, now);
             if rate < split_load {
                 continue;
@@ -106,16 +106,16 @@ impl Prophet {
             }));
             let version = heartbeat.route.shard.epoch.version;
             let choose = || {
-                median_split_key(&keys, rate).map(|key| SplitCandidate { key, version, chosen_at: now, hot_rounds: 0 })
+                median_split_key(&keys, rate).map(|key| SplitCandidate { key, epoch_version: version, chosen_at: now, hot_rounds: 0 })
             };
-            let earlier = was_hot.remove(&shard).filter(|candidate| candidate.version == version);
+            let earlier = was_hot.remove(&shard).filter(|candidate| candidate.epoch_version == version);
             let Some(mut candidate) = earlier.or_else(choose) else { continue };
             candidate.hot_rounds += 1;
             if candidate.hot_rounds >= HOT_ROUNDS_BEFORE_SPLIT
                 && rate * stores > total * HOT_SHARD_FACTOR
                 && let Some(fraction) = traffic.smaller_side_fraction(shard, &candidate)
             {
-                if fraction < SPLIT_FRACTION_MIN {
+                if fraction < SPLIT_HALF_LOAD_FRACTION_MIN {
                     // The load has shifted, so drop the candidate. The next round chooses a new split key.
                     continue;
                 }
@@ -141,7 +141,7 @@ impl Prophet {
             self.scheduling_view().filter(|cluster| cluster.limit_reached(OperatorKind::BalanceLeaders).is_none())?;
         let mut busy = Vec::new();
         let mut led: BTreeMap<StoreId, f64> = cluster.usable_stores().map(|store| (store, 0.0)).collect();
-        for (shard, rate) in &self.leader.view().traffic.busy_rates {
+        for (shard, rate) in &self.leader.view().traffic.busy_shard_request_rates {
             let heartbeat =
                 self.leader.view().shards.get(shard).filter(|_| self.leader.view().operators.get(*shard).is_none())?;
             let leader = heartbeat.route.leader?.store;

@@ -51,7 +51,7 @@ impl Prophet {
     /// `merged`.
     pub(super) fn detect_merged(&mut self, shard: &Shard, merged: &mut Vec<MergedShard>) -> bool {
         let Some(meta) = self.meta() else { return false };
-        if meta.dropped_start_key(shard.id).is_some() {
+        if meta.start_key_of_dropped_shard(shard.id).is_some() {
             let now = self.now;
             let retention = self.warmup_timeout() * 10;
             self.leader
@@ -85,7 +85,7 @@ impl Prophet {
         let mut absorbers = Vec::new();
         let mut merged = Vec::new();
         for LeaderlessReplica { shard, .. } in
-            replicas.iter().filter(|replica| meta.dropped_start_key(replica.shard.id).is_none())
+            replicas.iter().filter(|replica| meta.start_key_of_dropped_shard(replica.shard.id).is_none())
         {
             let absorbed = self.absorbed_by(shard);
             if !meta.shards().contains_key(&shard.id) && self.is_absorbed(shard) {
@@ -103,7 +103,7 @@ impl Prophet {
 
     pub(super) fn drop_shards(&mut self, merged: Vec<MergedShard>) {
         if !merged.is_empty() {
-            self.leader.view_mut().merges.dropping.extend(merged.iter().map(|(shard, _)| (*shard, self.now)));
+            self.leader.view_mut().merges.pending_metadata_drops.extend(merged.iter().map(|(shard, _)| (*shard, self.now)));
             self.propose(PendingRequest::Internal, &Command::DropShards(merged));
         }
     }
@@ -114,12 +114,12 @@ impl Prophet {
         let Some(meta) = self.group.machine() else { return };
         let is_outdated = self.leader.view().shards.len() > meta.shards().len();
         let reported = is_outdated.then(|| self.leader.view().shards.keys()).into_iter().flatten();
-        let candidates = self.leader.view().merges.dropping.keys().chain(reported).copied();
-        for shard in candidates.filter(|shard| meta.dropped_start_key(*shard).is_some()).collect::<Vec<_>>() {
+        let candidates = self.leader.view().merges.pending_metadata_drops.keys().chain(reported).copied();
+        for shard in candidates.filter(|shard| meta.start_key_of_dropped_shard(*shard).is_some()).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet drops a shard that was merged");
             self.leader.view_mut().forget_shard(shard, self.now);
-            self.leader.view_mut().merges.dropping.remove(&shard);
-            self.leader.view_mut().merges.requested.retain(|_, (right, _)| *right != shard);
+            self.leader.view_mut().merges.pending_metadata_drops.remove(&shard);
+            self.leader.view_mut().merges.requested_merges.retain(|_, (right, _)| *right != shard);
         }
     }
 
@@ -127,7 +127,7 @@ impl Prophet {
     /// now.
     fn merge_pair(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), Rejection> {
         let (meta, cluster) = self.meta().zip(self.scheduling_view()).ok_or("Prophet has not started")?;
-        if !self.queried_shards().is_empty() {
+        if !self.shards_queried_for_recovery().is_empty() {
             return Err("a recovery from lost stores is under way".into());
         }
         let left = meta.shard_before(&right.range.start).filter(|left| left.range.end == right.range.start);
@@ -150,7 +150,7 @@ impl Prophet {
             return ProphetReply::RetryLater("Prophet waits for the heartbeats of shards".into());
         };
         if right.range.start != key || key.is_empty() {
-            return ProphetReply::no_boundary(right.id);
+            return ProphetReply::key_is_not_boundary(right.id);
         }
         let capacity = meta.settings().shard_capacity;
         match self.merge_pair(right) {
@@ -169,8 +169,8 @@ impl Prophet {
         let now = self.now;
         let interval = self.shard_heartbeat_interval();
         let timeout = interval * MERGE_TIMEOUT_HEARTBEATS;
-        self.leader.view_mut().merges.requested.retain(|_, (_, since)| now.since(*since) < timeout);
-        self.leader.view_mut().merges.dropping.retain(|_, since| now.since(*since) < timeout * 10);
+        self.leader.view_mut().merges.requested_merges.retain(|_, (_, since)| now.since(*since) < timeout);
+        self.leader.view_mut().merges.pending_metadata_drops.retain(|_, since| now.since(*since) < timeout * 10);
         // A new Prophet leader merges nothing at first, because it does not know yet which shards are busy.
         if !self.has_enough_heartbeats() || now.since(self.leader.view().leader_since) < timeout {
             return Vec::new();
@@ -178,7 +178,7 @@ impl Prophet {
         let mut orders = Vec::new();
         for &(shard, version) in idle {
             let Some(left) = self.merge_target(store, shard, version, timeout) else { continue };
-            self.leader.view_mut().merges.requested.extend([(left, (shard, now)), (shard, (shard, now))]);
+            self.leader.view_mut().merges.requested_merges.extend([(left, (shard, now)), (shard, (shard, now))]);
             orders.push(SplitOrMergeCommand { shard, version, split_key: None });
             self.log_decision(DecisionKind::Other, format!("{shard} is merged into {left}"));
         }
@@ -195,7 +195,7 @@ impl Prophet {
     /// Returns the left neighbour into which the idle `shard` should be merged now, if any.
     fn merge_target(&self, store: StoreId, shard: ShardId, version: u64, timeout: Duration) -> Option<ShardId> {
         let meta = self.meta()?;
-        let ordered = &self.leader.view().merges.requested;
+        let ordered = &self.leader.view().merges.requested_merges;
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
         // Never merge away a boundary from `initial_split_keys`. Prophet must check that itself, because shards created

@@ -57,7 +57,7 @@ use std::{
 pub use io::{Input, MemberExit, ProphetConfig, ProphetReady, ProphetStatus, Send, Ticket};
 pub use meta::{Command, MetaMachine, Reply};
 #[doc(hidden)]
-pub use removal::ESTABLISHED_CLUSTER_STORES;
+pub use removal::ESTABLISHED_CLUSTER_STORES_MIN;
 pub use view::{ClusterView, ReportedStore, StoreLoad};
 
 use self::leader::{LeaderSlot, LeaderState};
@@ -116,7 +116,7 @@ pub struct Prophet {
     next_schedule: Instant,
     next_patrol: Instant,
     /// Set while this member is rebuilding the group with itself as the only member, after a quorum loss or a restore.
-    survivor: Option<survivor::SoleMemberRecovery>,
+    sole_member_recovery: Option<survivor::SoleMemberRecovery>,
     heartbeat_senders: survivor::HeartbeatSenders,
     exit_reason: Option<MemberExit>,
     /// The messages and trace events collected for the next [`Self::ready`].
@@ -148,7 +148,7 @@ impl Prophet {
     ///
     /// This is safe because a leader has readmitted the node, so another copy of the metadata exists. The first raft
     /// snapshot replaces the metadata rows.
-    pub fn erase_replaced(batch: &mut Batch) -> Result<(), EngineError> {
+    pub fn erase_replaced_member_log(batch: &mut Batch) -> Result<(), EngineError> {
         Group::<MetaMachine>::erase_unopened(ShardId::METADATA, batch)
     }
 
@@ -187,7 +187,7 @@ impl Prophet {
             ticks: 0,
             next_schedule: Instant::default(),
             next_patrol: Instant::default(),
-            survivor: None,
+            sole_member_recovery: None,
             heartbeat_senders: survivor::HeartbeatSenders::new(now),
             exit_reason: None,
             next_ready: ProphetReady::default(),
@@ -211,7 +211,7 @@ impl Prophet {
             Input::Join { ticket, request } => self.handle_join(ticket, request),
             Input::Announcement { from, is_forwarded } => self.handle_announcement(from, is_forwarded),
             Input::Removed(replica) => self.handle_removal_notice(replica, MemberExit::Removed),
-            Input::Replaced(replica) => self.handle_removal_notice(replica, MemberExit::Replaced),
+            Input::MemberReplacedNotice(replica) => self.handle_removal_notice(replica, MemberExit::Replaced),
             Input::ForeignCluster(other) => self.handle_foreign_cluster(other),
             Input::TransferLeader => self.group.transfer_to_best_voter(),
             Input::RetryLeaderTransfer => _ = self.group.transfer_for_shutdown(),
@@ -341,7 +341,7 @@ impl Prophet {
     /// Whether [`Self::ready`] would have something to do.
     pub fn has_work(&self) -> bool {
         self.group.has_work()
-            || self.survivor.is_some()
+            || self.sole_member_recovery.is_some()
             || !self.next_ready.send_before_commit.is_empty()
             || !self.next_ready.trace_events.is_empty()
     }
@@ -361,7 +361,7 @@ impl Prophet {
             self.exit_reason = Some(MemberExit::ClusterRunsOlderRelease);
             return Ok(ProphetReady::default());
         }
-        self.write_new_group(batch)?;
+        self.write_single_member_group(batch)?;
         self.needs_advance = true;
         out.send_before_commit
             .extend(ready.send_before_commit.into_iter().filter_map(|message| self.address_message(message)));
@@ -414,7 +414,7 @@ impl Prophet {
                 let reply = match outcome {
                     Outcome::Applied(Reply::Done) => {
                         let stamp = self.meta()?.next_id();
-                        self.next_ready.trace_events.push(TraceEvent::PolicyDecided { stamp });
+                        self.next_ready.trace_events.push(TraceEvent::AdminCommandAcknowledged { stamp });
                         ProphetReply::Accepted
                     }
                     Outcome::Applied(Reply::Refused(reason)) => ProphetReply::Refused(reason),
@@ -504,12 +504,12 @@ impl Prophet {
     pub fn exit_reason(&self) -> Option<MemberExit> {
         // A member that is rebuilding Prophet as its only member keeps running, even if its old log contains its own
         // removal.
-        if self.survivor.is_some() {
+        if self.sole_member_recovery.is_some() {
             return None;
         }
         self.exit_reason
             .or(self.exit_reason_of(self.group.replica()))
-            .or(self.group.fork().map(MemberExit::LogDiverged))
+            .or(self.group.log_divergence().map(MemberExit::LogDiverged))
     }
 
     /// Returns the status that the node publishes to its other tasks.

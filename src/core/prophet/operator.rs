@@ -37,7 +37,7 @@ pub enum OperatorKind {
     BalanceShards,
     /// Spreads a shard's replicas over more failure domains. Shares `resource-schedule-limit` with
     /// [`OperatorKind::BalanceShards`].
-    Location,
+    SpreadLocations,
     /// Requested by an administrator. Not limited.
     Admin,
 }
@@ -48,7 +48,7 @@ impl OperatorKind {
             OperatorKind::Repair => "repair",
             OperatorKind::BalanceLeaders => "balance-leaders",
             OperatorKind::BalanceShards => "balance-shards",
-            OperatorKind::Location => "location",
+            OperatorKind::SpreadLocations => "location",
             OperatorKind::Admin => "admin",
         }
     }
@@ -92,7 +92,7 @@ pub enum OperatorProgress {
 
 impl Operator {
     /// Returns the message that tells the shard's leader to execute the current step.
-    pub fn order(&self, shard: ShardId) -> OperatorCommand {
+    pub fn current_command(&self, shard: ShardId) -> OperatorCommand {
         OperatorCommand { shard, conf_ver: self.conf_ver, step: self.steps[self.steps_done] }
     }
 
@@ -117,7 +117,7 @@ impl Operator {
     /// longer `catch_up`.
     fn step_timeout(&self, catch_up: Duration) -> Duration {
         match self.steps.get(self.steps_done) {
-            Some(ShardStep::Put(peer)) if peer.role == PeerRole::Voter => catch_up,
+            Some(ShardStep::PutPeer(peer)) if peer.role == PeerRole::Voter => catch_up,
             _ => STEP_TIMEOUT,
         }
     }
@@ -125,7 +125,7 @@ impl Operator {
     /// Returns the replica that the current step adds or promotes, if any.
     pub fn incoming_peer(&self) -> Option<&Peer> {
         match self.steps.get(self.steps_done)? {
-            ShardStep::Put(peer) => Some(peer),
+            ShardStep::PutPeer(peer) => Some(peer),
             _ => None,
         }
     }
@@ -134,7 +134,7 @@ impl Operator {
     fn stores(&self) -> impl Iterator<Item = StoreId> {
         self.steps
             .iter()
-            .map(|(ShardStep::Put(peer) | ShardStep::Remove(peer) | ShardStep::TransferLeader(peer))| peer.store)
+            .map(|(ShardStep::PutPeer(peer) | ShardStep::Remove(peer) | ShardStep::TransferLeader(peer))| peer.store)
     }
 
     /// Describes the running operator for administrators.
@@ -143,7 +143,7 @@ impl Operator {
             shard,
             kind: self.kind.to_string(),
             steps: self.steps.iter().map(describe).collect(),
-            done: self.steps_done as u32,
+            completed_steps: self.steps_done as u32,
             reason: self.reason.clone(),
             outcome: String::new(),
             age_ms,
@@ -155,8 +155,8 @@ impl Operator {
 fn is_done(step: &ShardStep, heartbeat: &ShardHeartbeat) -> bool {
     let current = |peer: &Peer| heartbeat.route.shard.peer(peer.replica).map(|peer| peer.role);
     match step {
-        ShardStep::Put(peer) if peer.role == PeerRole::Learner => current(peer).is_some(),
-        ShardStep::Put(peer) => current(peer) == Some(PeerRole::Voter),
+        ShardStep::PutPeer(peer) if peer.role == PeerRole::Learner => current(peer).is_some(),
+        ShardStep::PutPeer(peer) => current(peer) == Some(PeerRole::Voter),
         ShardStep::Remove(peer) => current(peer).is_none(),
         ShardStep::TransferLeader(peer) => heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica),
     }
@@ -164,10 +164,10 @@ fn is_done(step: &ShardStep, heartbeat: &ShardHeartbeat) -> bool {
 
 fn describe(step: &ShardStep) -> String {
     match step {
-        ShardStep::Put(peer) if peer.role == PeerRole::Learner => {
+        ShardStep::PutPeer(peer) if peer.role == PeerRole::Learner => {
             format!("add {} as learner on {}", peer.replica, peer.store)
         }
-        ShardStep::Put(peer) => format!("promote {} on {}", peer.replica, peer.store),
+        ShardStep::PutPeer(peer) => format!("promote {} on {}", peer.replica, peer.store),
         ShardStep::Remove(peer) => format!("remove {} from {}", peer.replica, peer.store),
         ShardStep::TransferLeader(peer) => format!("transfer the leadership to {}", peer.store),
     }
@@ -210,7 +210,7 @@ impl Operators {
 
     /// Returns the shards for which an operator has yet to add a replica on `store`.
     pub fn incoming_shards(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
-        let adds_learner = move |step: &ShardStep| matches!(step, ShardStep::Put(peer) if peer.store == store && peer.role == PeerRole::Learner);
+        let adds_learner = move |step: &ShardStep| matches!(step, ShardStep::PutPeer(peer) if peer.store == store && peer.role == PeerRole::Learner);
         self.shards_with_remaining_step(store, adds_learner)
     }
 

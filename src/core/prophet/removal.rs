@@ -17,7 +17,7 @@ use crate::{
 
 /// Number of election timeouts that a member must be unresponsive before a new data directory with the same name may
 /// replace it. One timeout is enough if the address is the same too.
-const REPLACE_AFTER_TIMEOUTS: u32 = 3;
+const REPLACE_AFTER_ELECTION_TIMEOUTS: u32 = 3;
 /// Number of election timeouts after which a new leader has had a response from every running member.
 const LEADER_WARMUP_TIMEOUTS: u32 = 2;
 
@@ -25,7 +25,7 @@ const LEADER_WARMUP_TIMEOUTS: u32 = 2;
 /// cluster sends them raft messages as its own members. In a smaller cluster the member exits, because that cluster was
 /// probably bootstrapped by mistake. Such a cluster has no quorum without its first node, so it then stops as a whole.
 #[doc(hidden)]
-pub const ESTABLISHED_CLUSTER_STORES: usize = 3;
+pub const ESTABLISHED_CLUSTER_STORES_MIN: usize = 3;
 
 impl Prophet {
     /// Removes a member at an administrator's request. Returns `None` if the response is deferred until the proposal
@@ -60,7 +60,7 @@ impl Prophet {
         let silence = silent.iter().find(|(id, _)| *id == known.id).map_or(Duration::ZERO, |(_, silence)| *silence);
         // If the new node listens on the old member's address, the old member is unreachable rather than just slow, so
         // wait less.
-        let lost_after = if peer_address == known.peer_address { 1 } else { REPLACE_AFTER_TIMEOUTS };
+        let lost_after = if peer_address == known.peer_address { 1 } else { REPLACE_AFTER_ELECTION_TIMEOUTS };
         if silence < self.election_timeout() * lost_after || !self.group.may_remove(known.id) {
             return JoinReply::RetryLater(format!(
                 "the member {} has another data folder and answered lately; names are unique, and a new folder takes \
@@ -98,8 +98,8 @@ impl Prophet {
     /// Notifies the former member `id` that it was removed or replaced.
     pub(super) fn notify_removed(&mut self, address: String, id: ReplicaId) {
         self.next_ready.send_before_commit.push(match self.exit_reason_of(id) {
-            Some(MemberExit::Replaced) => Send::Replaced { address, id },
-            _ => Send::Removed { address, id },
+            Some(MemberExit::Replaced) => Send::MemberReplacedNotice { address, id },
+            _ => Send::MemberRemovedNotice { address, id },
         });
     }
 
@@ -141,8 +141,8 @@ impl Prophet {
     pub(super) fn handle_foreign_cluster(&mut self, other: ClusterId) {
         let Some(meta) = self.meta() else { return };
         let is_other = !other.is_none() && other != meta.cluster();
-        if is_other && meta.stores().len() < ESTABLISHED_CLUSTER_STORES {
-            self.exit_reason = Some(MemberExit::SecondCluster(other));
+        if is_other && meta.stores().len() < ESTABLISHED_CLUSTER_STORES_MIN {
+            self.exit_reason = Some(MemberExit::BootstrappedSecondCluster(other));
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     planted,
     probe::probe,
     types::{Epoch, Instant, KeyRange, NodeToken, ReplicaId, Shard, StoreId},
-    wire::{LeaderlessReplica, MembershipQuery, OrphanedKeysServed, Removal},
+    wire::{LeaderlessReplica, MembershipQuery, OrphanedKeysServedElsewhere, RemovalNotice},
 };
 
 impl Prophet {
@@ -36,21 +36,21 @@ impl Prophet {
 
     /// Returns the key ranges that `store` may delete from its orphaned ranges (rows kept from former replicas),
     /// because live shards serve those keys.
-    pub(super) fn served_keys(&self, store: StoreId) -> Vec<OrphanedKeysServed> {
+    pub(super) fn deletable_orphaned_ranges(&self, store: StoreId) -> Vec<OrphanedKeysServedElsewhere> {
         let Some(ReportedStore { orphaned_ranges, received_at, .. }) = self.leader.view().stores.get(&store) else {
             return Vec::new();
         };
         let mut served = Vec::new();
         for LeaderlessReplica { replica, shard, .. } in orphaned_ranges {
             let parts = self.served_ranges(&shard.range, shard.epoch, *received_at);
-            served.extend(parts.into_iter().map(|range| OrphanedKeysServed { replica: *replica, range }));
+            served.extend(parts.into_iter().map(|range| OrphanedKeysServedElsewhere { replica: *replica, range }));
         }
         served
     }
 
     /// Returns the replicas in `queries` that a newer membership excludes and that are safe to destroy. Replicas of
     /// unknown shards are never reported as removed.
-    pub(super) fn removed_replicas(&self, node: NodeToken, queries: &[MembershipQuery]) -> Vec<Removal> {
+    pub(super) fn removed_replicas(&self, node: NodeToken, queries: &[MembershipQuery]) -> Vec<RemovalNotice> {
         let store = self.meta().and_then(|meta| meta.store_of(node)).map(|store| store.id);
         let report = store.and_then(|store| self.leader.view().stores.get(&store));
         let removal_for = |query: &MembershipQuery| {
@@ -60,26 +60,26 @@ impl Prophet {
                 // The recovery may need this replica's data.
                 return None;
             }
-            let dropped = self.meta()?.dropped_start_key(shard);
+            let dropped = self.meta()?.start_key_of_dropped_shard(shard);
             planted!(SkipMergedShardRemoval, let dropped = None);
             if let Some(start) = dropped {
                 probe!(Prophet, "a replica of a merged shard asks Prophet");
                 let replica = if replica.is_none() { self.last_allocated_id()? } else { replica };
                 let is_safe = self.may_destroy(replica, report, &KeyRange::of_key(start));
-                return is_safe.then_some(Removal { shard, replica, epoch: Epoch::MERGED });
+                return is_safe.then_some(RemovalNotice { shard, replica, epoch: Epoch::MERGED });
             }
             if replica.is_none() {
                 return self.unknown_replica_removal(store?, led?);
             }
             planted!(DestroyIfUnknownToProphet if led.is_none() && !self.meta()?.shards().contains_key(&shard), {
-                return Some(Removal { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
+                return Some(RemovalNotice { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
             });
             let known = led.or_else(|| self.meta()?.shards().get(&shard))?;
             let is_removed = known.peer(replica).is_none()
                 && known.epoch.conf_ver > conf_ver
                 && self.may_destroy(replica, report, &known.range);
             probe!(Prophet, is_removed, "a replica learns of its removal from Prophet");
-            is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
+            is_removed.then_some(RemovalNotice { shard, replica, epoch: known.epoch })
         };
         queries.iter().filter_map(removal_for).collect()
     }
@@ -110,8 +110,8 @@ impl Prophet {
     /// Returns a removal for a corrupt replica whose id `store` cannot read, if the shard has no member on that store.
     /// The removal carries the last allocated id, so it applies to any earlier replica. If the replica was in fact
     /// added too recently for Prophet to know, removing it is still safe: it can never serve, and will be replaced.
-    fn unknown_replica_removal(&self, store: StoreId, known: &Shard) -> Option<Removal> {
-        let removal = Removal { shard: known.id, replica: self.last_allocated_id()?, epoch: known.epoch };
+    fn unknown_replica_removal(&self, store: StoreId, known: &Shard) -> Option<RemovalNotice> {
+        let removal = RemovalNotice { shard: known.id, replica: self.last_allocated_id()?, epoch: known.epoch };
         known.peer_on(store).is_none().then_some(removal)
     }
 

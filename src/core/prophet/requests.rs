@@ -24,14 +24,14 @@ pub(super) const STORES_MAX: usize = 1024;
 impl Prophet {
     pub(super) fn handle_request(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) {
         let reply = match request {
-            ProphetRequest::LogEnd => Some(self.log_end_reply()),
+            ProphetRequest::LastLogPosition => Some(self.log_end_reply()),
             ProphetRequest::ContinueAlone(_) | ProphetRequest::Health => {
                 Some(ProphetReply::Refused("this request is no longer in use".into()))
             }
-            ProphetRequest::CatchUpAndContinueAlone { lost, knowledge } => {
+            ProphetRequest::CatchUpAndBecomeSoleMember { lost, knowledge } => {
                 self.recover_as_sole_member(ticket, &lost, knowledge)
             }
-            ProphetRequest::Knowledge => Some(self.knowledge_reply()),
+            ProphetRequest::ClusterKnowledge => Some(self.knowledge_reply()),
             request if self.may_serve(&request) => self.serve_as_leader(ticket, node, request),
             request => {
                 self.record_heartbeat_sender(node, request);
@@ -64,7 +64,7 @@ impl Prophet {
                     report_all: !self.has_enough_heartbeats() || self.leader.get().recovery_round().is_some(),
                 }
             }
-            ProphetRequest::Activity(activity) => ProphetReply::Boundaries(self.handle_activity(*activity)),
+            ProphetRequest::Activity(activity) => ProphetReply::SplitsAndMerges(self.handle_activity(*activity)),
             ProphetRequest::MayMerge(key) => self.check_merge(&key),
             ProphetRequest::HotKeys => ProphetReply::HotKeys(self.leader.view().traffic.hot_keys()),
             ProphetRequest::SlowStores(condition) => self.handle_latency_report(condition),
@@ -76,7 +76,7 @@ impl Prophet {
             }
             ProphetRequest::Operators => {
                 let (running, recent) = self.leader.view().operators.describe(self.now);
-                let decisions = self.leader.view().decisions.iter();
+                let decisions = self.leader.view().recent_scheduling_decisions.iter();
                 let decisions = decisions
                     .map(|(at, what)| Decision { what: what.clone(), age_ms: self.now.since(*at).as_millis() as u64 });
                 let decisions = decisions.collect();
@@ -84,9 +84,9 @@ impl Prophet {
                 ProphetReply::Operators { running, recent, decisions, total }
             }
             ProphetRequest::Explain(shard) => match self.explain(shard) {
-                Ok(lines) => ProphetReply::Explained(lines),
+                Ok(lines) => ProphetReply::ShardExplanation(lines),
                 Err(reason) => {
-                    self.unreported_reason(shard).map_or(ProphetReply::Refused(reason.0), ProphetReply::RetryLater)
+                    self.reason_to_await_heartbeat(shard).map_or(ProphetReply::Refused(reason.0), ProphetReply::RetryLater)
                 }
             },
             ProphetRequest::PutUser(user) => return self.put_user(ticket, user),
@@ -100,18 +100,18 @@ impl Prophet {
             ProphetRequest::RecordRestorePoint(time) => {
                 return self.propose_for_admin(ticket, &Command::RecordRestorePoint(time));
             }
-            ProphetRequest::RaiseGeneration(generation) => {
+            ProphetRequest::RaiseKeyVersionGeneration(generation) => {
                 let command = Command::RaiseGeneration(generation);
                 return self.propose_if_supported(ClusterVersion::SAFE_DEFAULTS, ticket, &command);
             }
             ProphetRequest::LastRestorePoint => ProphetReply::LastBackup(self.meta()?.last_restore_point()),
             ProphetRequest::LastBackup => ProphetReply::LastBackup(self.meta()?.last_backup()),
             ProphetRequest::HealthView => ProphetReply::HealthView(Box::new(self.health_view())),
-            ProphetRequest::LogEnd
+            ProphetRequest::LastLogPosition
             | ProphetRequest::ContinueAlone(_)
             | ProphetRequest::Health
-            | ProphetRequest::CatchUpAndContinueAlone { .. }
-            | ProphetRequest::Knowledge => unreachable!("handle_request serves these requests on any member"),
+            | ProphetRequest::CatchUpAndBecomeSoleMember { .. }
+            | ProphetRequest::ClusterKnowledge => unreachable!("handle_request serves these requests on any member"),
         })
     }
 
@@ -279,7 +279,7 @@ impl Prophet {
         let build = info.build;
         self.detect_leaderless_merges(&heartbeat.leaderless);
         // `served_keys` uses the store's previous heartbeat, so call it before recording the new one.
-        let served = if orphaned_ranges.is_empty() { Vec::new() } else { self.served_keys(id) };
+        let served = if orphaned_ranges.is_empty() { Vec::new() } else { self.deletable_orphaned_ranges(id) };
         if self.leader.view_mut().record_store_heartbeat(self.now, heartbeat) {
             // The store's quarantined replicas have changed. Check all shards immediately, so that those replicas are
             // replaced without delay.
@@ -294,21 +294,21 @@ impl Prophet {
         let members = self.members();
         let create = self.shards_to_create(id);
         let recover = self.recovery_orders_for(id);
-        let lost_quorum_shards = self.queried_shards();
+        let lost_quorum_shards = self.shards_queried_for_recovery();
         // Cap the version at the node's build, so that a node that was rolled back can still open its data directory.
         let data_dir_version = self.data_dir_version().min(build);
         let settings = self.settings();
         let orders = StoreHeartbeatResponse {
             stores,
             members,
-            create,
+            shards_to_create: create,
             recover,
             lost_quorum_shards,
             version,
-            data_dir_version,
+            target_data_dir_version: data_dir_version,
             settings,
         };
-        if served.is_empty() { ProphetReply::Store(orders) } else { ProphetReply::StoreWithServedKeys(orders, served) }
+        if served.is_empty() { ProphetReply::StoreHeartbeat(orders) } else { ProphetReply::StoreWithServedOrphans(orders, served) }
     }
 
     /// Returns the initial shards that `store` must create: those whose only replica belongs there, and that have not

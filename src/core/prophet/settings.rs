@@ -20,7 +20,7 @@ use crate::{
 impl Prophet {
     /// Changes one cluster setting. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn set_setting(&mut self, ticket: Ticket, key: String, value: String) -> Option<ProphetReply> {
-        if self.meta()?.has_local_settings() {
+        if self.meta()?.has_unshared_settings() {
             return Some(ProphetReply::RetryLater("Prophet's members have not shared their settings yet".into()));
         }
         let settings = self.meta()?.settings();
@@ -30,7 +30,7 @@ impl Prophet {
             Err(error) => return Some(ProphetReply::Refused(error.to_string())),
         };
         let is_shorter = changed.max_store_down_time < settings.max_store_down_time;
-        if let Some(store) = self.unreported_store().filter(|_| is_shorter) {
+        if let Some(store) = self.store_awaiting_first_heartbeat().filter(|_| is_shorter) {
             let reason = format!("Prophet's leader is new and waits for a heartbeat of {store}");
             return Some(ProphetReply::RetryLater(reason));
         }
@@ -40,12 +40,12 @@ impl Prophet {
 
     /// After a migration from data format 6, replicates the first leader's settings as the cluster settings.
     pub(super) fn replicate_migrated_settings(&mut self) {
-        let Some(meta) = self.meta().filter(|meta| meta.has_local_settings()) else { return };
-        self.propose(PendingRequest::Internal, &Command::ShareSettings(Box::new(meta.settings().clone())));
+        let Some(meta) = self.meta().filter(|meta| meta.has_unshared_settings()) else { return };
+        self.propose(PendingRequest::Internal, &Command::InitializeSharedSettings(Box::new(meta.settings().clone())));
     }
 
     /// Returns a store that may be alive but has not sent this new leader a heartbeat yet, if any.
-    fn unreported_store(&self) -> Option<StoreId> {
+    fn store_awaiting_first_heartbeat(&self) -> Option<StoreId> {
         let meta = self.meta().filter(|_| self.now.since(self.leader.view().leader_since) <= self.warmup_timeout())?;
         let mut used = meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_gone());
         used.find(|store| !self.leader.view().stores.contains_key(&store.id)).map(|store| store.id)

@@ -53,11 +53,11 @@ impl Prophet {
                 None => format!("{name} no longer counts as slow"),
             });
         }
-        self.transfer_if_unfit();
+        self.transfer_leadership_if_unfit();
     }
 
     /// Transfers Prophet's own leadership to a fitter member if this node is slow or listed in `avoid-leaders`.
-    fn transfer_if_unfit(&mut self) {
+    fn transfer_leadership_if_unfit(&mut self) {
         let Some((cluster, meta)) = self.scheduling_view().zip(self.meta()) else { return };
         let penalty_of = |replica| {
             let store = meta.store_of(meta.member(replica)?.node)?.id;

@@ -30,7 +30,7 @@ const RELAPSE_RESET_AFTER: Duration = Duration::from_secs(3600);
 const PREFERRED_ROUND_TRIP_MAX: Duration = Duration::from_millis(150);
 /// Fewer than half of the stores may be marked slow. At that limit, a further store replaces a marked one only if its
 /// latency is this many times higher. Prevents flapping between stores with similar latencies.
-const DISPLACING_FACTOR: u32 = 2;
+const SLOW_STORE_REPLACEMENT_FACTOR: u32 = 2;
 
 /// The administrator's preference about placing leaders on a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub(super) struct SlowStoreDetector {
     reports: BTreeMap<StoreId, (NodeCondition, Instant)>,
     suspects: BTreeMap<StoreId, Suspect>,
     /// For each store, how often it was marked slow before, and when the last mark was cleared.
-    relapses: BTreeMap<StoreId, (u32, Instant)>,
+    slow_marking_history: BTreeMap<StoreId, (u32, Instant)>,
     /// The earliest time of the next attempt to transfer Prophet's own leadership.
     pub next_transfer_at: Instant,
 }
@@ -86,7 +86,7 @@ impl SlowStoreDetector {
 
     pub fn slow_store(&self, store: StoreId, now: Instant) -> Option<SlowStore> {
         let Suspect { slowness: (cause, delays), last_exceeded_at, slow_since, .. } = *self.suspects.get(&store)?;
-        let doublings = self.relapses.get(&store).map_or(0, |(count, _)| PROBATION_DOUBLINGS_MAX.min(*count));
+        let doublings = self.slow_marking_history.get(&store).map_or(0, |(count, _)| PROBATION_DOUBLINGS_MAX.min(*count));
         let probation = (PROBATION * (1 << doublings)).saturating_sub(now.since(last_exceeded_at));
         Some(SlowStore { store, cause, delays, slow_for: now.since(slow_since?), probation })
     }
@@ -99,7 +99,7 @@ impl SlowStoreDetector {
     fn stores_over_limit(&self, stores: &StorePreferences) -> BTreeMap<StoreId, Slowness> {
         let mut found = BTreeMap::new();
         for (nth, cause) in SlowCause::ALL.into_iter().enumerate() {
-            let delay = |store| self.reports.get(store).map_or(Duration::ZERO, |(report, _)| report.delays[nth]);
+            let delay = |store| self.reports.get(store).map_or(Duration::ZERO, |(report, _)| report.delay_by_cause[nth]);
             let mut median_delay = median(stores.iter().map(|(store, _)| delay(store)));
             if cause == SlowCause::Network {
                 // If most stores are listed in `avoid-leaders` and share one remote site, their short round trips set
@@ -132,7 +132,7 @@ impl SlowStoreDetector {
         self.reports.retain(|_, (_, at)| now.since(*at) <= REPORT_TTL);
         let found = self.stores_over_limit(stores);
         self.suspects.retain(|store, suspect| suspect.slow_since.is_some() || found.contains_key(store));
-        self.relapses
+        self.slow_marking_history
             .retain(|store, (_, at)| self.suspects.contains_key(store) || now.since(*at) < RELAPSE_RESET_AFTER);
         for (&store, &slowness) in &found {
             let new = Suspect { slowness, first_exceeded_at: now, last_exceeded_at: now, slow_since: None };
@@ -162,7 +162,7 @@ impl SlowStoreDetector {
         if 2 * (slow.len() + 1) >= stores.len() {
             let mildest = slow.iter().map(|slow| slow.store).min_by_key(leader_latency);
             let Some(mildest) =
-                mildest.filter(|mildest| leader_latency(mildest) * DISPLACING_FACTOR < leader_latency(&worst))
+                mildest.filter(|mildest| leader_latency(mildest) * SLOW_STORE_REPLACEMENT_FACTOR < leader_latency(&worst))
             else {
                 return changes;
             };
@@ -182,8 +182,8 @@ impl SlowStoreDetector {
 
     fn clear_slow_mark(&mut self, store: StoreId, now: Instant) {
         self.suspects.remove(&store);
-        let count = self.relapses.get(&store).map_or(0, |(count, _)| *count);
-        self.relapses.insert(store, (count + 1, now));
+        let count = self.slow_marking_history.get(&store).map_or(0, |(count, _)| *count);
+        self.slow_marking_history.insert(store, (count + 1, now));
     }
 }
 
@@ -215,7 +215,7 @@ mod tests {
             *now = *now + Duration::from_secs(1);
             for ((store, _), (_, sync, round_trip)) in placed.iter().zip(stores) {
                 let delays = [0, *sync, *round_trip].map(Duration::from_millis);
-                detector.record_report(NodeCondition { store: *store, delays, has_corrupt_file: false }, *now);
+                detector.record_report(NodeCondition { store: *store, delay_by_cause: delays, has_corrupt_file: false }, *now);
             }
             detector.evaluate(&placed, *now);
         }

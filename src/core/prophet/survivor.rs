@@ -29,7 +29,7 @@ pub(super) enum SoleMemberRecovery {
     Restoring(Box<RestorePlan>),
     /// The last write batch contains the new single-member group, which the next [`Prophet::ready`] opens. Holds the
     /// handle for responding to the recovery request, if any.
-    GroupWritten(Option<Ticket>),
+    NewGroupWritten(Option<Ticket>),
 }
 
 /// The stores that sent heartbeats to this member while it knew no leader. A recovery of Prophet after a quorum loss
@@ -95,12 +95,12 @@ impl Prophet {
                 ..ClusterKnowledge::default()
             });
         }
-        ProphetReply::Knowledge(Box::new(knowledge))
+        ProphetReply::ClusterKnowledge(Box::new(knowledge))
     }
 
     /// Responds with the position of this member's last log entry, provided that it knows no leader.
     pub(super) fn log_end_reply(&self) -> ProphetReply {
-        match self.group.leadership().0.is_none() && self.survivor.is_none() {
+        match self.group.leadership().0.is_none() && self.sole_member_recovery.is_none() {
             true => ProphetReply::LogEnd(self.group.last_log_position()),
             false => ProphetReply::RetryLater("Prophet has a leader".into()),
         }
@@ -114,7 +114,7 @@ impl Prophet {
         lost: &[String],
         knowledge: Box<ClusterKnowledge>,
     ) -> Option<ProphetReply> {
-        if self.survivor.is_some() || !self.group.leadership().0.is_none() {
+        if self.sole_member_recovery.is_some() || !self.group.leadership().0.is_none() {
             return Some(ProphetReply::RetryLater("this member has a leader, or is already rebuilding Prophet".into()));
         }
         let members = self.meta().map(|meta| meta.members()).unwrap_or_default();
@@ -129,8 +129,8 @@ impl Prophet {
                 "this member knows of a surviving quorum, or has no metadata".into(),
             ));
         }
-        self.group.leave_and_commit_all();
-        self.survivor = Some(SoleMemberRecovery::Recovering(ticket, knowledge));
+        self.group.leave_and_commit_whole_log();
+        self.sole_member_recovery = Some(SoleMemberRecovery::Recovering(ticket, knowledge));
         None
     }
 
@@ -140,7 +140,7 @@ impl Prophet {
         let Some(meta) = self.meta() else { return };
         report.member = Some((MemberInfo { id: self.replica(), ..own }, self.group.last_log_position()));
         report.knowledge.merge(ClusterKnowledge { shards: Vec::new(), members: Vec::new(), ..meta.knowledge() });
-        report.last_id = report.last_id.max(meta.next_id());
+        report.last_allocated_id = report.last_allocated_id.max(meta.next_id());
     }
 
     /// Starts a member that was [opened idle](Self::open_idle). `node` identifies its data directory, and `plan` is the
@@ -149,8 +149,8 @@ impl Prophet {
         match plan.filter(|plan| self.replica().0 < plan.first_id()) {
             None => self.group.campaign_if_sole_voter(),
             Some(plan) if plan.survivor.node == node => {
-                self.group.leave_and_commit_all();
-                self.survivor = Some(SoleMemberRecovery::Restoring(Box::new(plan.clone())));
+                self.group.leave_and_commit_whole_log();
+                self.sole_member_recovery = Some(SoleMemberRecovery::Restoring(Box::new(plan.clone())));
             }
             Some(_) => self.exit_reason = Some(MemberExit::Replaced),
         }
@@ -158,8 +158,8 @@ impl Prophet {
 
     /// Opens the new single-member group, if the previous batch wrote one.
     pub(super) fn open_new_group(&mut self, view: &View) -> Result<(), EngineError> {
-        let Some(SoleMemberRecovery::GroupWritten(ticket)) = self.survivor else { return Ok(()) };
-        self.survivor = None;
+        let Some(SoleMemberRecovery::NewGroupWritten(ticket)) = self.sole_member_recovery else { return Ok(()) };
+        self.sole_member_recovery = None;
         let config = self.config.group.clone();
         let rng = self.rng.fork();
         self.group = Group::open(ShardId::METADATA, self.incarnation, config, rng, self.ticks, view)?;
@@ -172,8 +172,8 @@ impl Prophet {
     }
 
     /// Writes the new single-member group once the whole log is applied.
-    pub(super) fn write_new_group(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        let Some(survivor) = self.survivor.take_if(|_| self.group.has_applied_all()) else { return Ok(()) };
+    pub(super) fn write_single_member_group(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        let Some(survivor) = self.sole_member_recovery.take_if(|_| self.group.has_applied_all()) else { return Ok(()) };
         let Some(mut machine) = self.meta().cloned() else { return Ok(()) };
         let (own, ticket) = match survivor {
             SoleMemberRecovery::Recovering(ticket, knowledge) => {
@@ -187,7 +187,7 @@ impl Prophet {
                 machine.begin_restore(&plan, batch)?;
                 (plan.survivor, None)
             }
-            SoleMemberRecovery::GroupWritten(_) => unreachable!("the new group was opened earlier in this ready cycle"),
+            SoleMemberRecovery::NewGroupWritten(_) => unreachable!("the new group was opened earlier in this ready cycle"),
         };
         machine.become_sole_member(&own, batch)?;
         probe!(Recovery, "a member of Prophet goes on alone after the majority is lost");
@@ -199,7 +199,7 @@ impl Prophet {
             &machine,
             batch,
         );
-        self.survivor = Some(SoleMemberRecovery::GroupWritten(ticket));
+        self.sole_member_recovery = Some(SoleMemberRecovery::NewGroupWritten(ticket));
         Ok(())
     }
 }

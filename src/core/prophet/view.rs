@@ -43,7 +43,7 @@ pub struct ReportedStore {
     /// Space of removed replicas that the store has not reported as free yet.
     pub(super) reclaimable: ReclaimableSpace,
     /// The decrease in free bytes since the previous heartbeat.
-    pub(super) newly_used_bytes: u64,
+    pub(super) disk_usage_growth_bytes: u64,
     /// When the heartbeat arrived.
     pub received_at: Instant,
     /// When the first heartbeat since the store's last restart arrived.
@@ -87,14 +87,14 @@ pub struct StoreLoad {
 #[derive(Clone, Copy, Debug, Default)]
 struct Capacities {
     bytes: u128,
-    stores: u128,
+    store_count: u128,
 }
 
 impl Capacities {
     /// Updates the totals when a store's capacity changes from `old` to `new`. Zero means not reported.
     fn replace(&mut self, old: u64, new: u64) {
         self.bytes = self.bytes + u128::from(new) - u128::from(old);
-        self.stores = self.stores + u128::from(new > 0) - u128::from(old > 0);
+        self.store_count = self.store_count + u128::from(new > 0) - u128::from(old > 0);
     }
 }
 
@@ -112,17 +112,17 @@ pub struct ClusterView {
     /// The running and recently finished operators.
     pub operators: Operators,
     /// Shards that need a repair which cannot start now, with the reason.
-    pub blocked: BTreeMap<ShardId, String>,
+    pub blocked_repairs: BTreeMap<ShardId, String>,
     /// The lowest voter count of any shard. Tracked only while replicas are being rebuilt after a restore from volume
     /// snapshots.
     pub fewest_voters: usize,
     /// Recent scheduling decisions with their times, newest first. Shown to administrators.
-    pub decisions: VecDeque<(Instant, String)>,
+    pub recent_scheduling_decisions: VecDeque<(Instant, String)>,
     /// When this leader registered each new store. Time before the registration does not count as missed heartbeats.
     pub(super) registered_at: BTreeMap<StoreId, Instant>,
     /// Shard ids that this leader recently allocated for splits, with the allocation times. These shards may not have
     /// reported yet.
-    pub(super) split_ids: BTreeMap<ShardId, Instant>,
+    pub(super) allocated_split_ids: BTreeMap<ShardId, Instant>,
     /// Request rates per shard, for load-based splits and leader placement.
     pub(super) traffic: Traffic,
     /// The state of slow-store detection.
@@ -133,7 +133,7 @@ pub struct ClusterView {
     pub(super) copysets: SharedShardCounts,
     loads: BTreeMap<StoreId, StoreLoad>,
     /// The sum of the loads of all stores.
-    total: StoreLoad,
+    total_load: StoreLoad,
     capacities: Capacities,
     /// Index of shards by the stores of their replicas.
     by_replica_store: ShardsByStore,
@@ -175,7 +175,7 @@ impl ClusterView {
             incoming_bytes: incoming.into_iter().fold(0, u64::saturating_add),
             last_progress_at,
             reclaimable,
-            newly_used_bytes,
+            disk_usage_growth_bytes: newly_used_bytes,
             received_at: now,
             first_received_at,
             is_persisted: false,
@@ -235,7 +235,7 @@ impl ClusterView {
     /// Removes a shard that was merged away, and cancels its operator.
     pub(super) fn forget_shard(&mut self, shard: ShardId, now: Instant) {
         self.shard_heartbeat_times.remove(&shard);
-        self.blocked.remove(&shard);
+        self.blocked_repairs.remove(&shard);
         self.operators.cancel(shard, "the shard was merged", now);
         let Some(last) = self.shards.remove(&shard) else { return };
         self.by_replica_store.remove(shard, stores(&last.route));
@@ -250,7 +250,7 @@ impl ClusterView {
             let leads = heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica);
             let lags = peer.role == PeerRole::Learner && !heartbeat.caught_up.contains(&peer.replica);
             let load = self.loads.entry(peer.store).or_default();
-            for load in [&mut *load, &mut self.total] {
+            for load in [&mut *load, &mut self.total_load] {
                 load.replicas = change(load.replicas, 1);
                 load.bytes = change(load.bytes, heartbeat.size);
                 load.leaders = change(load.leaders, u64::from(leads));
@@ -276,20 +276,20 @@ impl ClusterView {
     pub fn capacity_share(&self, store: StoreId) -> f64 {
         match self.stores.get(&store).map_or(0, |report| report.info.capacity) {
             0 => 1.0,
-            capacity => capacity as f64 / (self.capacities.bytes / self.capacities.stores) as f64,
+            capacity => capacity as f64 / (self.capacities.bytes / self.capacities.store_count) as f64,
         }
     }
 
     /// Returns the replica totals across all stores.
     pub fn total(&self) -> StoreLoad {
-        self.total
+        self.total_load
     }
 
     /// Asserts that the loads count each replica exactly once. A wrong load only affects balancing, so release builds
     /// skip the check.
     pub(super) fn assert_invariants(&self) {
         debug_assert_eq!(
-            self.total.replicas,
+            self.total_load.replicas,
             self.by_replica_store.len(),
             "store loads do not match the replicas in shard heartbeats"
         );

@@ -39,7 +39,7 @@ pub(super) struct Log {
     /// The term of the last entry in `entry_metas`, if there is one.
     last_term: u64,
     /// The byte [offset](Self::offset) at index `truncated`, where the retained log begins.
-    start_offset: u64,
+    start_byte_offset: u64,
     /// The entries that are not applied yet.
     unapplied_entries: VecDeque<Entry>,
     /// Applied entries that were read back from disk. They are held only while raft-rs builds a message from them.
@@ -93,14 +93,14 @@ impl Log {
         };
         let mut entry_metas = VecDeque::<EntryMeta>::new();
         let mut unapplied_entries = VecDeque::new();
-        for entry in entries_from(shard, row.truncated + 1, view)? {
+        for entry in entries_from(shard, row.truncated_index + 1, view)? {
             let entry = entry?;
             entry_metas.push_back(EntryMeta::new(&entry, entry_metas.back().map_or(0, |before| before.end_offset)));
             if entry.index > row.applied {
                 unapplied_entries.push_back(entry);
             }
         }
-        let last = row.truncated + entry_metas.len() as u64;
+        let last = row.truncated_index + entry_metas.len() as u64;
         if hard_state.commit < row.applied || row.applied > last {
             return Err(EngineError::CorruptRow(format!(
                 "{shard}: applied {}, committed {}, last {last}",
@@ -111,9 +111,9 @@ impl Log {
             shard,
             hard_state,
             conf_state: row.conf_state(),
-            truncated: row.truncated,
+            truncated: row.truncated_index,
             truncated_term: row.truncated_term,
-            start_offset: 0,
+            start_byte_offset: 0,
             last_term: entry_metas.back().map_or(0, |entry| entry.term),
             entry_metas,
             unapplied_entries,
@@ -168,24 +168,24 @@ impl Log {
         self.truncated + self.entry_metas.len() as u64
     }
 
-    pub fn truncated(&self) -> u64 {
+    pub fn truncated_index(&self) -> u64 {
         self.truncated
     }
 
     /// Returns the total size of the retained entries in bytes.
     pub fn bytes(&self) -> u64 {
-        self.end_offset() - self.start_offset
+        self.end_offset() - self.start_byte_offset
     }
 
     fn end_offset(&self) -> u64 {
-        self.entry_metas.back().map_or(self.start_offset, |last| last.end_offset)
+        self.entry_metas.back().map_or(self.start_byte_offset, |last| last.end_offset)
     }
 
     /// Returns the byte offset of the end of entry `index`, counted from the start of the log when it was opened.
     /// `index` is clamped to the retained entries.
     pub fn offset(&self, index: u64) -> u64 {
         let count = index.min(self.last()).saturating_sub(self.truncated) as usize;
-        count.checked_sub(1).map_or(self.start_offset, |last| self.entry_metas[last].end_offset)
+        count.checked_sub(1).map_or(self.start_byte_offset, |last| self.entry_metas[last].end_offset)
     }
 
     /// Returns the lowest index to truncate at so that at most `limit` bytes remain.
@@ -334,7 +334,7 @@ impl Log {
         self.truncated_term = self.term(index).expect("the entry is in the log");
         for old in self.truncated + 1..=index {
             batch.write(Table::Log, &log_key_array(self.shard, old), None);
-            self.start_offset = self.entry_metas.pop_front().map_or(self.start_offset, |entry| entry.end_offset);
+            self.start_byte_offset = self.entry_metas.pop_front().map_or(self.start_byte_offset, |entry| entry.end_offset);
         }
         self.truncated = index;
         self.evict_applied(index);

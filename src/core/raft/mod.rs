@@ -76,7 +76,7 @@ pub trait Machine: Sized + Send + 'static {
 
     /// Returns the shard whose key range the encoded command would take over, as a merge does. The group applies such a
     /// command only after the store has confirmed with [`Group::grant_range_claim`] that the range is free.
-    fn claimed_shard(&self, _command: &[u8]) -> Option<Shard> {
+    fn shard_taken_over_by(&self, _command: &[u8]) -> Option<Shard> {
         None
     }
 
@@ -91,7 +91,7 @@ pub trait Machine: Sized + Send + 'static {
 
     /// Returns the most expensive way in which `command` may use existing rows.
     fn row_access(_command: &Self::Command) -> RowAccess {
-        RowAccess::Replaces
+        RowAccess::ReplacesRow
     }
 
     /// Returns and resets the bytes of rows that commands have read. Called once at the end of each entry.
@@ -125,7 +125,7 @@ pub trait Machine: Sized + Send + 'static {
     }
 
     /// Returns whether any command applied since the last call carried a proposal timestamp.
-    fn take_has_timestamp(&mut self) -> bool {
+    fn take_applied_timestamp_flag(&mut self) -> bool {
         false
     }
 
@@ -147,15 +147,15 @@ pub trait Machine: Sized + Send + 'static {
 pub enum RowAccess {
     /// The command overwrites or deletes the row. The commands of one entry therefore read each existing row at most
     /// once.
-    Replaces,
+    ReplacesRow,
     /// The command may leave the row unchanged, so the next command may read the same row again.
     Reads,
     /// The command may copy the old value into the batch or its result, where it stays in memory until the ready cycle
     /// ends.
-    Copies,
+    CopiesOldValue,
     /// The command carries the rows of another shard's state machine. It gets a log entry of its own, which may exceed
     /// `max-entry-bytes`.
-    Imports,
+    ImportsShardRows,
 }
 
 /// A change of a group's membership.
@@ -193,7 +193,7 @@ pub enum Refused {
     /// The leader was asked to remove itself. Once removed, it could not tell the followers that the removal is
     /// committed.
     #[error("the leader does not remove itself")]
-    RemovesLeader,
+    LeaderRemovesItself,
     /// Another membership change is still pending.
     #[error("another membership change is in progress")]
     ChangePending,
@@ -224,7 +224,7 @@ pub struct GroupConfig {
     /// The number of applied entries that log compaction retains.
     pub compact_threshold: u64,
     /// The number of applied entries to retain even though every replica has them.
-    pub keep_replicated: u64,
+    pub replicated_entries_to_keep: u64,
     /// The log size in bytes above which compaction retains fewer entries.
     pub compact_bytes: u64,
     /// The maximum number of pending proposals per group.
@@ -250,7 +250,7 @@ impl GroupConfig {
             max_inflight_msgs: config.raft.max_inflight_msgs,
             batch_bytes_max: config.raft.batch_bytes_max,
             max_entry_bytes: config.raft.max_entry_bytes,
-            keep_replicated: config.raft.raft_log.keep_replicated,
+            replicated_entries_to_keep: config.raft.raft_log.keep_replicated,
             compact_threshold: config.raft.raft_log.compact_threshold,
             compact_bytes: config.raft.raft_log.compact_bytes,
             proposals_max: config.limits.proposals_pending_max,

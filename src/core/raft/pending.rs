@@ -71,7 +71,7 @@ impl Proposals {
 
 /// One round of confirming the leader for linearizable reads, in which the stores exchange their own messages instead
 /// of running ReadIndex through raft-rs.
-pub(super) struct DirectRound {
+pub(super) struct DirectReadRound {
     pub number: u64,
     /// The last tick before the round began.
     pub start_tick: u64,
@@ -91,14 +91,14 @@ pub(super) struct Reads {
     /// time of the oldest round that confirmed it.
     confirmed: BTreeMap<u64, (Instant, Vec<Token>)>,
     /// Confirmed reads that are waiting for their rows to be read from disk.
-    pub parked: BTreeSet<Token>,
+    pub waiting_for_disk: BTreeSet<Token>,
     /// The in-flight rounds that confirm reads with messages between stores, bypassing raft-rs. Oldest first.
-    direct_rounds: Vec<DirectRound>,
+    direct_rounds: Vec<DirectReadRound>,
     /// Whether reads may be confirmed directly between stores, bypassing raft-rs.
-    pub allows_direct: bool,
+    pub allows_direct_confirmation: bool,
     /// Whether confirming some of the queued reads with messages between stores has failed, so that they need a
     /// ReadIndex round of raft-rs.
-    has_fallen_back: bool,
+    needs_read_index_fallback: bool,
     /// The sequence number of the most recent round of read confirmation.
     pub round_counter: u64,
 }
@@ -107,15 +107,15 @@ impl Reads {
     /// Returns whether the queued reads may be confirmed with messages between stores, bypassing raft-rs. They may not
     /// while any read depends on a ReadIndex round of raft-rs.
     pub fn can_confirm_directly(&self) -> bool {
-        self.allows_direct && !self.has_fallen_back && self.in_flight.values().all(|(_, tokens)| tokens.is_empty())
+        self.allows_direct_confirmation && !self.needs_read_index_fallback && self.in_flight.values().all(|(_, tokens)| tokens.is_empty())
     }
 
     /// Starts a round that confirms all queued reads with messages between stores, bypassing raft-rs. Returns the
     /// round's sequence number.
-    pub fn start_direct_round(&mut self, start_tick: u64) -> u64 {
+    pub fn start_direct_confirmation_round(&mut self, start_tick: u64) -> u64 {
         self.round_counter += 1;
         let tokens = std::mem::take(&mut self.queued);
-        self.direct_rounds.push(DirectRound {
+        self.direct_rounds.push(DirectReadRound {
             number: self.round_counter,
             start_tick,
             tokens,
@@ -124,7 +124,7 @@ impl Reads {
         self.round_counter
     }
 
-    pub fn direct_round_mut(&mut self, number: u64) -> Option<&mut DirectRound> {
+    pub fn direct_round_mut(&mut self, number: u64) -> Option<&mut DirectReadRound> {
         self.direct_rounds.iter_mut().find(|round| round.number == number)
     }
 
@@ -139,10 +139,10 @@ impl Reads {
 
     /// Gives up the store-to-store confirmation rounds that match `is_over`, and requeues their reads for a ReadIndex
     /// round of raft-rs. Returns whether any read was requeued.
-    pub fn fall_back(&mut self, mut is_over: impl FnMut(&DirectRound) -> bool) -> bool {
+    pub fn fall_back_to_read_index(&mut self, mut is_over: impl FnMut(&DirectReadRound) -> bool) -> bool {
         let before = self.queued.len();
         self.queued.extend(self.direct_rounds.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
-        self.has_fallen_back |= self.queued.len() > before;
+        self.needs_read_index_fallback |= self.queued.len() > before;
         self.queued.len() > before
     }
 
@@ -160,7 +160,7 @@ impl Reads {
 
     pub fn len(&self) -> usize {
         self.queued.len()
-            + self.parked.len()
+            + self.waiting_for_disk.len()
             + self.direct_read_count()
             + self.in_flight.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
             + self.confirmed.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
@@ -170,7 +170,7 @@ impl Reads {
     /// the node's incarnation (which differs after each restart), a counter and the start time. It is never reused,
     /// because raft-rs matches late responses by context alone.
     pub fn start_round(&mut self, replica: u64, incarnation: u64, now: Instant) -> Vec<u8> {
-        (self.round_counter, self.has_fallen_back) = (self.round_counter + 1, false);
+        (self.round_counter, self.needs_read_index_fallback) = (self.round_counter + 1, false);
         let context = [replica, incarnation, self.round_counter, now.0].map(u64::to_be_bytes).concat();
         self.in_flight.insert(context.clone(), (now, std::mem::take(&mut self.queued)));
         context
@@ -234,7 +234,7 @@ impl Reads {
     /// Resumes a read that was waiting for its rows to be read from disk. It becomes ready again once `index` is
     /// applied. Does nothing if the read was aborted in the meantime.
     pub fn resume(&mut self, token: Token, index: u64, now: Instant) {
-        if self.parked.remove(&token) {
+        if self.waiting_for_disk.remove(&token) {
             self.confirm_one(token, index, now);
         }
     }
@@ -260,17 +260,17 @@ impl Reads {
 
     /// Removes all pending reads and returns their tokens, so that the caller can reject them.
     pub fn abort_all(&mut self) -> Vec<Token> {
-        self.fall_back(|_| true);
+        self.fall_back_to_read_index(|_| true);
         self.abort_all_but_direct()
     }
 
     /// Removes and returns all pending reads, except for those that are being confirmed between stores, bypassing
     /// raft-rs.
     pub fn abort_all_but_direct(&mut self) -> Vec<Token> {
-        self.has_fallen_back = false;
+        self.needs_read_index_fallback = false;
         let queued = std::mem::take(&mut self.queued).into_iter();
         let in_flight = std::mem::take(&mut self.in_flight).into_values().flat_map(|(_, tokens)| tokens);
         let confirmed = std::mem::take(&mut self.confirmed).into_values().flat_map(|(_, tokens)| tokens);
-        queued.chain(in_flight).chain(confirmed).chain(std::mem::take(&mut self.parked)).collect()
+        queued.chain(in_flight).chain(confirmed).chain(std::mem::take(&mut self.waiting_for_disk)).collect()
     }
 }

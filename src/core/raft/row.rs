@@ -19,7 +19,7 @@ pub struct ApplyState {
     pub replica: ReplicaId,
     /// The membership version (`conf_ver`) of the leader or candidate whose message created this replica. Only a later
     /// membership that excludes the replica may remove it.
-    pub first_conf_ver: u64,
+    pub conf_ver_at_creation: u64,
     /// The index of the last applied entry, or zero before the first snapshot.
     pub applied: u64,
     /// The term of the last applied entry.
@@ -28,7 +28,7 @@ pub struct ApplyState {
     /// unchanged.
     pub rolling_hash: u64,
     /// The index of the last entry that was compacted out of the log.
-    pub truncated: u64,
+    pub truncated_index: u64,
     /// The term of the last compacted entry.
     pub truncated_term: u64,
     /// The replica ids of the voters.
@@ -44,11 +44,11 @@ impl ApplyState {
     pub fn uninitialised(replica: ReplicaId, first_conf_ver: u64) -> ApplyState {
         ApplyState {
             replica,
-            first_conf_ver,
+            conf_ver_at_creation: first_conf_ver,
             applied: 0,
             applied_term: 0,
             rolling_hash: 0,
-            truncated: 0,
+            truncated_index: 0,
             truncated_term: 0,
             voters: Vec::new(),
             learners: Vec::new(),
@@ -66,11 +66,11 @@ impl ApplyState {
         let ids_with_role = |role| peers.iter().filter(|peer| peer.role == role).map(|peer| peer.replica.0).collect();
         ApplyState {
             replica,
-            first_conf_ver: 0,
+            conf_ver_at_creation: 0,
             applied: INITIAL_LOG_INDEX,
             applied_term: INITIAL_LOG_INDEX,
             rolling_hash: 0,
-            truncated: INITIAL_LOG_INDEX,
+            truncated_index: INITIAL_LOG_INDEX,
             truncated_term: INITIAL_LOG_INDEX,
             voters: ids_with_role(PeerRole::Voter),
             learners: ids_with_role(PeerRole::Learner),
@@ -91,7 +91,7 @@ impl ApplyState {
 
     /// Writes this state to `batch`.
     pub fn write(&self, shard: ShardId, batch: &mut Batch) {
-        assert!(self.truncated <= self.applied, "the log of {shard} was truncated past what is applied");
+        assert!(self.truncated_index <= self.applied, "the log of {shard} was truncated past what is applied");
         batch.write(Table::Group, &group_key_array(shard), Some(encode(self).into()));
     }
 

@@ -15,7 +15,7 @@ pub(crate) const SEND_WINDOW_MIN: Threshold<u64> = threshold!("window-bytes", 12
 /// The largest send window in bytes. A connection's send queue holds more than this.
 const SEND_WINDOW_MAX: u64 = 16 << 20;
 /// However many shards share a send window, each may have at least `SEND_WINDOW_MIN` divided by this value in flight.
-const SHARE_MIN_DIVISOR: u64 = 8;
+const SHARD_WINDOW_MIN_DIVISOR: u64 = 8;
 
 /// The flow control state for one destination store.
 #[derive(Clone, Copy, Default)]
@@ -49,7 +49,7 @@ impl SendWindows {
         let link = self.0.entry(store).or_default();
         link.acknowledged_bytes += acknowledged;
         link.lagging_this_tick += u64::from(is_behind);
-        (window / link.lagging_followers.max(1)).max(SEND_WINDOW_MIN.get() / SHARE_MIN_DIVISOR)
+        (window / link.lagging_followers.max(1)).max(SEND_WINDOW_MIN.get() / SHARD_WINDOW_MIN_DIVISOR)
     }
 
     /// Finishes a tick after all followers have been counted, and decays the acknowledged bytes.

@@ -22,7 +22,7 @@ pub(super) fn find_losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
     for shard in shards {
         let with_keys = shard.voters().filter_map(|peer| held.get(&peer.store)?.overlapping(&shard.range));
         if 2 * with_keys.count() <= shard.voters().count() {
-            losses.push(RestoreLoss { range: shard.range, is_empty: false });
+            losses.push(RestoreLoss { range: shard.range, is_entirely_lost: false });
         }
     }
     for range in gaps {
@@ -30,17 +30,17 @@ pub(super) fn find_losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
         // have its keys, so check whether they form a majority.
         let unsplit = reports.iter().flat_map(|report| &report.replicas).filter(|old| old.range.covers(&range));
         let Some(old) = unsplit.max_by_key(|old| (old.epoch.version, old.epoch.conf_ver)) else {
-            losses.push(RestoreLoss { range, is_empty: true });
+            losses.push(RestoreLoss { range, is_entirely_lost: true });
             continue;
         };
         let with_keys = old.voters().filter_map(|peer| held.get(&peer.store)?.overlapping(&range));
         if 2 * with_keys.filter(|keys| keys.covers(&range)).count() <= old.voters().count() {
-            losses.push(RestoreLoss { range, is_empty: false });
+            losses.push(RestoreLoss { range, is_entirely_lost: false });
         }
     }
     losses.sort_by(|a, b| a.range.start.cmp(&b.range.start));
     losses.dedup_by(|next, last| {
-        let is_joined = last.range.end == next.range.start && last.is_empty == next.is_empty;
+        let is_joined = last.range.end == next.range.start && last.is_entirely_lost == next.is_entirely_lost;
         if is_joined {
             last.range.end = next.range.end.clone();
         }

@@ -22,7 +22,7 @@ mod losses;
 mod wait;
 
 use serde::{Deserialize, Serialize};
-pub use wait::{RestoreWait, WaitOutcome};
+pub use wait::{RestoreWait, RestoreWaitOutcome};
 
 use crate::{
     types::StoreId,
@@ -34,7 +34,7 @@ use crate::{
 pub struct RestoreRecord {
     /// The values of the setting `restored` with which this data directory has already been started. Starting with one
     /// of them again does not begin another restore.
-    pub used_names: Vec<String>,
+    pub used_restore_names: Vec<String>,
     /// The plan of the last restore in which this data directory took part.
     pub plan: Option<RestorePlan>,
 }
@@ -57,8 +57,8 @@ impl NodeRestoreState {
     pub fn respond(&mut self, own: StoreId, RestoreQuery { name, from }: RestoreQuery) -> RestoreQueryReply {
         match (&mut self.wait, &self.record.plan) {
             (Some(wait), _) if wait.name() == name => RestoreQueryReply::Waiting(Box::new(wait.respond(from))),
-            (_, Some(plan)) if plan.name == name => RestoreQueryReply::Decided(own, Box::new(plan.clone())),
-            _ if self.record.used_names.contains(&name) => RestoreQueryReply::NameAlreadyUsed(own),
+            (_, Some(plan)) if plan.name == name => RestoreQueryReply::PlanDecided(own, Box::new(plan.clone())),
+            _ if self.record.used_restore_names.contains(&name) => RestoreQueryReply::NameAlreadyUsed(own),
             _ => RestoreQueryReply::NotWaiting(own),
         }
     }

@@ -20,18 +20,18 @@ use crate::{
 /// The number of ids that a restore skips, so that it reuses no id that Prophet allocated after the volume snapshots
 /// were taken. It exceeds what Prophet allocates between two volume snapshots, even with a recovery from quorum loss in
 /// between.
-const IDS_SKIPPED: u64 = 1 << 33;
+const IDS_SKIPPED_ON_RESTORE: u64 = 1 << 33;
 /// The maximum number of querying stores that a waiting node remembers, which matches the maximum number of stores in a
 /// cluster.
-const CALLERS_MAX: usize = 1024;
+const QUERYING_STORES_MAX: usize = 1024;
 
 /// The result of waiting for a restore plan.
 #[derive(Debug, PartialEq)]
-pub enum WaitOutcome {
+pub enum RestoreWaitOutcome {
     /// The node must persist this plan and follow it.
     Participate(Box<RestorePlan>),
     /// The restore took place without this data directory. The node starts as if `restored` were not set.
-    Missed,
+    ClusterRestoredWithoutThisNode,
 }
 
 /// The state of a node that polls its peers until a restore plan is decided.
@@ -44,7 +44,7 @@ pub struct RestoreWait {
     peer_reports: BTreeMap<StoreId, RestoreReport>,
     /// The stores that responded in the last round of polling, but whose `restored` setting was absent or different.
     /// `None` before the first round.
-    not_waiting: Option<BTreeSet<StoreId>>,
+    stores_not_restoring: Option<BTreeSet<StoreId>>,
 }
 
 impl RestoreWait {
@@ -55,7 +55,7 @@ impl RestoreWait {
             incarnations.contains(&own_report.store.incarnation) && !own_report.store.id.is_none(),
             "only a registered store can wait for a restore"
         );
-        RestoreWait { name, own_report, incarnations, peer_reports: BTreeMap::new(), not_waiting: None }
+        RestoreWait { name, own_report, incarnations, peer_reports: BTreeMap::new(), stores_not_restoring: None }
     }
 
     /// Returns the name of the restore, which is the value of the setting `restored`.
@@ -69,9 +69,9 @@ impl RestoreWait {
     }
 
     pub(super) fn respond(&mut self, caller: StoreInfo) -> RestoreReport {
-        self.own_report.callers.retain(|known| known.id != caller.id);
-        if self.own_report.callers.len() < CALLERS_MAX {
-            self.own_report.callers.push(caller);
+        self.own_report.querying_stores.retain(|known| known.id != caller.id);
+        if self.own_report.querying_stores.len() < QUERYING_STORES_MAX {
+            self.own_report.querying_stores.push(caller);
         }
         self.own_report.clone()
     }
@@ -83,7 +83,7 @@ impl RestoreWait {
     /// Returns the stores that have been heard from since the restore, with their current addresses. The addresses in
     /// the data directories may be stale.
     pub fn contacted_stores(&self) -> impl Iterator<Item = &StoreInfo> {
-        self.reports().flat_map(|report| report.callers.iter().chain([&report.store]))
+        self.reports().flat_map(|report| report.querying_stores.iter().chain([&report.store]))
     }
 
     /// Returns the client addresses to poll in the next round.
@@ -94,20 +94,20 @@ impl RestoreWait {
             .chain(&missing)
             .filter(|store| store.client_address != self.own_report.store.client_address);
         others
-            .filter(|store| !self.own_report.given_up.contains(&store.id))
+            .filter(|store| !self.own_report.stores_declared_lost.contains(&store.id))
             .map(|store| store.client_address.clone())
             .collect()
     }
 
     /// Merges the newest cluster metadata from all reports. Each waiting store is described as it is running now.
-    fn knowledge(&self) -> ClusterKnowledge {
+    fn merged_cluster_knowledge(&self) -> ClusterKnowledge {
         let mut known = ClusterKnowledge::default();
         for report in self.reports() {
             known.merge(report.knowledge.clone());
             known.merge(ClusterKnowledge { stores: vec![report.store.clone()], ..ClusterKnowledge::default() });
         }
         for store in known.stores.iter_mut().filter(|store| !store.state.is_gone()) {
-            if self.own_report.given_up.contains(&store.id) {
+            if self.own_report.stores_declared_lost.contains(&store.id) {
                 store.state = StoreState::Lost;
             } else if let Some(report) = self.reports().find(|report| report.store.id == store.id) {
                 // Use the store's own report. Another node's volume snapshot may be newer and record a later run of
@@ -121,14 +121,14 @@ impl RestoreWait {
     /// Returns the reports of the waiting stores that were neither removed nor declared lost.
     fn participants(&self) -> Vec<&RestoreReport> {
         let gone: BTreeSet<_> =
-            self.knowledge().stores.iter().filter(|store| store.state.is_gone()).map(|store| store.id).collect();
+            self.merged_cluster_knowledge().stores.iter().filter(|store| store.state.is_gone()).map(|store| store.id).collect();
         self.reports().filter(|report| !gone.contains(&report.store.id)).collect()
     }
 
     /// Returns the stores that the restore still needs: those that are not waiting, and were neither removed nor
     /// declared lost.
     pub fn missing(&self) -> Vec<StoreInfo> {
-        let mut stores = self.knowledge().stores;
+        let mut stores = self.merged_cluster_knowledge().stores;
         stores.retain(|store| {
             !store.state.is_gone() && store.id != self.own_report.store.id && !self.peer_reports.contains_key(&store.id)
         });
@@ -136,8 +136,8 @@ impl RestoreWait {
     }
 
     /// Returns the stores that an administrator has declared lost for this restore.
-    pub fn given_up(&self) -> Vec<StoreInfo> {
-        self.knowledge().stores.into_iter().filter(|store| self.own_report.given_up.contains(&store.id)).collect()
+    pub fn stores_declared_lost(&self) -> Vec<StoreInfo> {
+        self.merged_cluster_knowledge().stores.into_iter().filter(|store| self.own_report.stores_declared_lost.contains(&store.id)).collect()
     }
 
     /// Returns the key ranges that may lack writes from before the oldest volume snapshot. The result is empty while
@@ -147,12 +147,12 @@ impl RestoreWait {
     }
 
     fn is_running(&self, store: StoreId) -> bool {
-        self.not_waiting.as_ref().is_some_and(|stores| stores.contains(&store))
+        self.stores_not_restoring.as_ref().is_some_and(|stores| stores.contains(&store))
     }
 
     /// Returns the Prophet member with the most up-to-date log, whose node decides on the plan. If no node may decide
     /// yet, the error explains why and what to do.
-    fn survivor(&self) -> Result<&MemberInfo, Rejection> {
+    fn most_up_to_date_member(&self) -> Result<&MemberInfo, Rejection> {
         let missing = self.missing();
         if let Some(store) = missing.iter().find(|store| self.is_running(store.id)) {
             return Err(Rejection(format!(
@@ -186,7 +186,7 @@ impl RestoreWait {
         }
         // Wait until all participants agree on which stores are declared lost. A node that has not learned that yet
         // could still accept a different plan from one of the lost stores.
-        if let Some(report) = participants.iter().find(|report| report.given_up != self.own_report.given_up) {
+        if let Some(report) = participants.iter().find(|report| report.stores_declared_lost != self.own_report.stores_declared_lost) {
             return Err(Rejection(format!(
                 "{} has not learned yet which stores are given up",
                 report.store.full_name()
@@ -198,12 +198,12 @@ impl RestoreWait {
     /// Returns a message that explains why the node is still waiting, and what to do about it.
     pub fn wait_reason(&self) -> String {
         let reason =
-            self.survivor().map_or_else(|reason| reason.0, |survivor| format!("{} is about to decide", survivor.name));
+            self.most_up_to_date_member().map_or_else(|reason| reason.0, |survivor| format!("{} is about to decide", survivor.name));
         format!("the restore {:?} waits: {reason}", self.name)
     }
 
     /// Processes the responses from one round of polling the other nodes. Returns `None` if the node must keep waiting.
-    pub fn step(&mut self, responses: Vec<RestoreQueryReply>) -> Option<WaitOutcome> {
+    pub fn step(&mut self, responses: Vec<RestoreQueryReply>) -> Option<RestoreWaitOutcome> {
         let mut not_waiting = BTreeSet::new();
         let mut used_by = Vec::new();
         let mut plans = Vec::new();
@@ -213,29 +213,29 @@ impl RestoreWait {
                 RestoreQueryReply::NotWaiting(store) => _ = not_waiting.insert(store),
                 RestoreQueryReply::Waiting(report) if report.store.id == self.own_report.store.id => {}
                 RestoreQueryReply::Waiting(report) => self.record_report(*report),
-                RestoreQueryReply::Decided(store, plan) => plans.push((store, plan)),
+                RestoreQueryReply::PlanDecided(store, plan) => plans.push((store, plan)),
                 RestoreQueryReply::NameAlreadyUsed(store) => used_by.push(store),
             }
         }
-        self.not_waiting = Some(not_waiting);
-        if let Some((_, plan)) = plans.into_iter().find(|(store, _)| !self.own_report.given_up.contains(store)) {
+        self.stores_not_restoring = Some(not_waiting);
+        if let Some((_, plan)) = plans.into_iter().find(|(store, _)| !self.own_report.stores_declared_lost.contains(store)) {
             let is_own_run = |store: &StoreInfo| {
                 store.node == self.own_report.store.node && self.incarnations.contains(&store.incarnation)
             };
             let takes_part = plan.knowledge.stores.iter().any(|store| is_own_run(store) && !store.state.is_gone());
-            return Some(if takes_part { WaitOutcome::Participate(plan) } else { WaitOutcome::Missed });
+            return Some(if takes_part { RestoreWaitOutcome::Participate(plan) } else { RestoreWaitOutcome::ClusterRestoredWithoutThisNode });
         }
         // Trust `NameAlreadyUsed` only from known stores. An unknown store may have been created with `restored` set
         // just after the plan was decided, and so have used the name without having the plan.
         if self.missing().iter().any(|store| used_by.contains(&store.id)) {
-            return Some(WaitOutcome::Missed);
+            return Some(RestoreWaitOutcome::ClusterRestoredWithoutThisNode);
         }
-        let survivor = self.survivor().ok().filter(|survivor| survivor.node == self.own_report.store.node)?;
-        Some(WaitOutcome::Participate(Box::new(self.plan(survivor))))
+        let survivor = self.most_up_to_date_member().ok().filter(|survivor| survivor.node == self.own_report.store.node)?;
+        Some(RestoreWaitOutcome::Participate(Box::new(self.plan(survivor))))
     }
 
     fn record_report(&mut self, report: RestoreReport) {
-        self.own_report.given_up.extend(&report.given_up);
+        self.own_report.stores_declared_lost.extend(&report.stores_declared_lost);
         self.accept_losses(&report.accepted_losses);
         self.peer_reports.insert(report.store.id, report);
     }
@@ -250,14 +250,14 @@ impl RestoreWait {
 
     fn plan(&self, survivor: &MemberInfo) -> RestorePlan {
         let participants = self.participants();
-        let mut knowledge = self.knowledge();
+        let mut knowledge = self.merged_cluster_knowledge();
         // Derive the shards from the replicas alone, because Prophet may know of splits and merges that no data
         // directory contains.
         knowledge.shards =
             newest_descriptors(participants.iter().flat_map(|report| &report.replicas)).into_iter().cloned().collect();
         let replicas = knowledge.shards.iter().flat_map(|shard| &shard.peers).map(|peer| peer.replica.0);
         let first_id =
-            self.reports().map(|report| report.last_id).chain(replicas).fold(knowledge.stamp(), u64::max) + IDS_SKIPPED;
+            self.reports().map(|report| report.last_allocated_id).chain(replicas).fold(knowledge.stamp(), u64::max) + IDS_SKIPPED_ON_RESTORE;
         for store in &mut knowledge.stores {
             store.restore_first_id = Some(first_id);
         }
@@ -268,7 +268,7 @@ impl RestoreWait {
     /// Handles an administrator's confirmation. Declares the missing stores whose names or ids are in `without` lost,
     /// and accepts the remaining losses if `accepts_loss` is set. Changes nothing on error.
     pub fn confirm(&mut self, without: &[String], accepts_loss: bool) -> Result<(), Rejection> {
-        if self.not_waiting.is_none() {
+        if self.stores_not_restoring.is_none() {
             return Err("this node has not queried the other nodes yet; try again".into());
         }
         // The administrator was authenticated only against the users in this node's volume snapshot. Refuse the command
@@ -285,7 +285,7 @@ impl RestoreWait {
         let is_named = |store: &StoreInfo, name: &String| store.name == *name || store.id.0.to_string() == *name;
         let (lost, still_missing): (Vec<_>, Vec<_>) =
             self.missing().into_iter().partition(|store| without.iter().any(|name| is_named(store, name)));
-        let given_up = self.given_up();
+        let given_up = self.stores_declared_lost();
         if let Some(name) = without.iter().find(|name| !lost.iter().chain(&given_up).any(|store| is_named(store, name)))
         {
             return Err(Rejection(format!("{name:?} is not among the stores that are missing from this restore")));
@@ -296,7 +296,7 @@ impl RestoreWait {
         if let Some(store) = still_missing.first().filter(|_| accepts_loss) {
             return Err(Rejection(format!("the loss is not known while {} is missing", store.full_name())));
         }
-        self.own_report.given_up.extend(lost.iter().map(|store| store.id));
+        self.own_report.stores_declared_lost.extend(lost.iter().map(|store| store.id));
         if accepts_loss {
             self.accept_losses(&self.losses());
         }

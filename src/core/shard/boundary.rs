@@ -22,7 +22,7 @@ pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> R
         // boundary of the form key plus zero bytes, which scans return as a resume position. Avoiding the whole range
         // of possible buckets could make a shard unsplittable, since clients may store any number of keys there.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
-        let needs_buckets = |header: RowHeader| is_position || header.row.writes.has_spilled();
+        let needs_buckets = |header: RowHeader| is_position || header.row.writes.has_overflow_buckets();
         if WriteId::is_bucket(wanted) || RowHeader::read(view, key)?.is_some_and(needs_buckets) {
             probe!(SplitsAndMerges, "a boundary is moved, since it would part a key from its buckets");
             return Ok([key.to_vec(), [key, &[1]].concat()].into_iter().find(is_legal));
@@ -49,9 +49,9 @@ mod tests {
         let mut machine = KvMachine::empty(shard);
         let mut batch = Batch::new(engine.view());
         for (number, key) in (0_u64..).zip(["a", "a\0", "c"].into_iter().chain(["busy"; 100])) {
-            let mut write = Write::plain(key.into(), Edit::Put("v".into())).once(&number.to_be_bytes());
-            write.id = write.id.map(|id| id.spilling(true));
-            machine.write(write, ProposalContext::plain(Epoch::FIRST.version), &mut batch).unwrap();
+            let mut write = Write::plain(key.into(), Edit::Put("v".into())).with_deduplication_id(&number.to_be_bytes());
+            write.id = write.id.map(|id| id.with_overflow_allowed(true));
+            machine.write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut batch).unwrap();
         }
         engine.commit(batch).unwrap();
         (engine, machine)

@@ -59,7 +59,7 @@ impl KvMachine {
         writes: &RecentWrites,
         batch: &mut Batch,
     ) -> Result<Result<Option<(WriteId, ConditionResult)>, Reply>, EngineError> {
-        let time = self.service_time();
+        let time = self.time_excluding_outages();
         if let Some(found) = writes.find(id, time) {
             return Ok(Ok(Some(found)));
         }
@@ -70,7 +70,7 @@ impl KvMachine {
         // Search the overflow row that the idempotency key selects, and the one that the request hash selects. An
         // attempt from before the upgrade to cluster version 18 was stored by its hash, since its id did not include
         // the idempotency key.
-        for (selector, form) in [(BucketSelector::Name, id), (BucketSelector::Hash, id.without_name())] {
+        for (selector, form) in [(BucketSelector::IdempotencyKey, id), (BucketSelector::Hash, id.without_name())] {
             let spilled_for = writes.spill_millis_left(selector, time);
             let spills = selector == own_selector && self.should_spill(id, writes);
             if spilled_for.is_none() && !spills {
@@ -114,7 +114,7 @@ impl KvMachine {
         batch: &mut Batch,
     ) -> Result<Option<Bucket>, EngineError> {
         let bucket = if self.should_spill(id, writes) { self.bucket(key, id, batch)? } else { None };
-        Ok(bucket.filter(|bucket| bucket.millis_until_room(self.service_time()).is_none()))
+        Ok(bucket.filter(|bucket| bucket.millis_until_room(self.time_excluding_outages()).is_none()))
     }
 
     /// Writes a bucket (an overflow row of write ids) that [`record_write_id`] has updated. Returns the bucket's key
@@ -127,7 +127,7 @@ impl KvMachine {
     }
 
     fn should_spill(&self, id: WriteId, writes: &RecentWrites) -> bool {
-        id.may_spill() && writes.count(self.service_time()) >= INLINE_WRITE_IDS_MAX.get()
+        id.may_use_overflow_bucket() && writes.count(self.time_excluding_outages()) >= INLINE_WRITE_IDS_MAX.get()
     }
 
     /// Reads the bucket (overflow row) in which the write `id` of `key` belongs. Returns `None` if the bucket is in
@@ -154,11 +154,11 @@ pub(super) fn record_write_id(
     let Some(Bucket { row, .. }) = bucket else { return writes.add(id, result, time) };
     row.writes.remove_expired(time);
     row.writes.add(id, result, time);
-    writes.mark_spill(id, result, time);
+    writes.mark_stored_in_overflow_row(id, result, time);
 }
 
 fn key_busy_reply(millis: u64) -> Reply {
-    Reply::KeyIsBusy(BusyKey { seconds: millis.div_ceil(1000) })
+    Reply::KeyIsBusy(BusyKey { retry_after_seconds: millis.div_ceil(1000) })
 }
 
 #[cfg(test)]
@@ -192,9 +192,9 @@ mod tests {
         /// Writes `k` with the id `number`, and returns the write's version or its rejection.
         fn write(&mut self, number: u64, may_spill: bool) -> Result<u64, BusyKey> {
             let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put("v".into())) };
-            let mut write = put.once(&number.to_be_bytes());
-            write.id = write.id.map(|id| id.spilling(may_spill));
-            match self.machine.write(write, ProposalContext::plain(Epoch::FIRST.version), &mut self.batch).unwrap() {
+            let mut write = put.with_deduplication_id(&number.to_be_bytes());
+            write.id = write.id.map(|id| id.with_overflow_allowed(may_spill));
+            match self.machine.write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut self.batch).unwrap() {
                 Reply::Written(written, ..) => Ok(written.condition_result.version.unwrap()),
                 Reply::KeyIsBusy(reason) => Err(reason),
                 other => panic!("{other:?}"),
@@ -208,8 +208,8 @@ mod tests {
         fn write_with_idempotency_key(&mut self, number: u64, value: &'static str) -> Option<u64> {
             let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put(value.into())) };
             let mut write = put.with_idempotency_key(&number.to_be_bytes());
-            write.id = write.id.map(|id| id.spilling(true));
-            match self.machine.write(write, ProposalContext::plain(Epoch::FIRST.version), &mut self.batch).unwrap() {
+            write.id = write.id.map(|id| id.with_overflow_allowed(true));
+            match self.machine.write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut self.batch).unwrap() {
                 Reply::Written(written, ..) => written.condition_result.version,
                 Reply::IdempotencyKeyReused => None,
                 other => panic!("{other:?}"),
@@ -240,7 +240,7 @@ mod tests {
         (0..100).for_each(|number| assert_eq!(fixture.write(number, true), Ok(number + 1)));
         for number in 100..200 {
             let retried = fixture.write(number, true);
-            assert!(retried == Ok(number + 1) || retried == Err(BusyKey { seconds: 1 }), "{retried:?}");
+            assert!(retried == Ok(number + 1) || retried == Err(BusyKey { retry_after_seconds: 1 }), "{retried:?}");
         }
         assert_eq!(fixture.machine.revision, 200);
     }
@@ -261,7 +261,7 @@ mod tests {
     fn row_full_of_write_ids_keeps_them_and_spills_new_ones_after_upgrade() {
         let mut fixture = Fixture::with_writes(256, false);
         fixture.machine.time += 100_500;
-        assert_eq!(fixture.write(256, false), Err(BusyKey { seconds: 500 }));
+        assert_eq!(fixture.write(256, false), Err(BusyKey { retry_after_seconds: 500 }));
         assert_eq!([256, 3, 256].map(|number| fixture.write(number, true)), [257, 4, 257].map(Ok));
     }
 

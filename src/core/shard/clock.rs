@@ -22,13 +22,13 @@ impl KvMachine {
         if ends_outage {
             clock.outage_millis += time.saturating_sub(self.time);
         }
-        clock.earliest_offset = clock.earliest_offset.max(wall.map(|wall| offset(wall.earliest, time)));
-        clock.latest_offset = wall.map(|wall| offset(wall.latest, time));
+        clock.wall_clock_offset_lower_bound = clock.wall_clock_offset_lower_bound.max(wall.map(|wall| offset(wall.earliest, time)));
+        clock.latest_wall_clock_offset = wall.map(|wall| offset(wall.latest, time));
         if let Some(wall) = wall {
             let lowest = offset(wall.earliest, time);
             let highest = offset(wall.latest, time);
-            let kept = clock.agreed_offset.map(|agreed| agreed.max(lowest).min(highest));
-            clock.agreed_offset = if wall.is_precise() { Some(highest) } else { kept };
+            let kept = clock.agreed_wall_clock_offset.map(|agreed| agreed.max(lowest).min(highest));
+            clock.agreed_wall_clock_offset = if wall.is_precise() { Some(highest) } else { kept };
         }
         self.advance_time(time);
         Reply::Done
@@ -37,7 +37,7 @@ impl KvMachine {
     /// Returns whether the replicated offsets between shard time and Unix time are still accurate, given that the
     /// voters' clocks show `wall` at shard time `time`.
     pub(crate) fn wall_clock_offsets_match(&self, time: u64, wall: WallTime) -> bool {
-        let Some(ClockState { earliest_offset: Some(low), latest_offset: Some(high), .. }) = self.clock else {
+        let Some(ClockState { wall_clock_offset_lower_bound: Some(low), latest_wall_clock_offset: Some(high), .. }) = self.clock else {
             return false;
         };
         offset(wall.earliest, time) <= low + OFFSET_TOLERANCE_MILLIS
@@ -47,7 +47,7 @@ impl KvMachine {
     /// Returns an upper bound for the offset from shard time to Unix time, or `None` if the offsets are unknown.
     fn offset_max(&self) -> Option<i64> {
         let clock = self.clock?;
-        Some(clock.earliest_offset?.max(clock.latest_offset?) + OFFSET_TOLERANCE_MILLIS)
+        Some(clock.wall_clock_offset_lower_bound?.max(clock.latest_wall_clock_offset?) + OFFSET_TOLERANCE_MILLIS)
     }
 
     /// Returns whether the offsets between shard time and Unix time are known. A new leader needs them to measure how
@@ -71,7 +71,7 @@ impl KvMachine {
     /// Returns the best estimate of the Unix time in milliseconds at shard time `time`, or `None` if the voters' clocks
     /// have never agreed.
     pub(crate) fn unix_millis(&self, time: u64) -> Option<u64> {
-        Some(time.saturating_add_signed(self.clock?.agreed_offset?))
+        Some(time.saturating_add_signed(self.clock?.agreed_wall_clock_offset?))
     }
 
     /// Returns the total time in milliseconds during which the shard could not accept writes. This time does not count
@@ -81,7 +81,7 @@ impl KvMachine {
     }
 
     /// Returns the shard time minus outages, in milliseconds. Write ids and client sessions expire by this clock.
-    pub(super) fn service_time(&self) -> u64 {
+    pub(super) fn time_excluding_outages(&self) -> u64 {
         self.time - self.outage_millis()
     }
 
@@ -100,8 +100,8 @@ impl KvMachine {
     /// converted to this shard's time.
     pub(super) fn absorb_clock(&mut self, right: &KvMachine) {
         if let Some(clock) = &mut self.clock {
-            let low = right.clock.and_then(|clock| clock.earliest_offset);
-            clock.earliest_offset = clock.earliest_offset.max(low.map(|low| low + offset(right.time, self.time)));
+            let low = right.clock.and_then(|clock| clock.wall_clock_offset_lower_bound);
+            clock.wall_clock_offset_lower_bound = clock.wall_clock_offset_lower_bound.max(low.map(|low| low + offset(right.time, self.time)));
         }
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{ShardStats, WallTime};
 use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
-    wire::{BusyKey, FrozenShard, LockOwner, RangeReply, StaleNumber, TxnOp, TxnReply, Write, Written},
+    wire::{BusyKey, FrozenShard, LockOwner, RangeReply, StaleSequenceNumber, TxnOp, TxnReply, Write, Written},
 };
 
 /// A replicated command. Its encoding starts with a version byte. A replica stops at an unknown version instead of
@@ -132,7 +132,7 @@ pub struct ProposalContext {
 impl ProposalContext {
     /// Creates the context for a write that needs no timestamp and carries its whole value, whose size the leader has
     /// already checked.
-    pub fn plain(epoch_version: u64) -> ProposalContext {
+    pub fn without_time_or_size_limit(epoch_version: u64) -> ProposalContext {
         ProposalContext { epoch_version, value_bytes_max: u64::MAX, time: 0 }
     }
 }
@@ -160,13 +160,13 @@ pub enum Reply {
     /// stored ids cannot be searched.
     KeyIsBusy(BusyKey),
     /// Nothing changed, because the client session may already have used this sequence number.
-    StaleSequenceNumber(StaleNumber),
+    StaleSequenceNumber(StaleSequenceNumber),
     /// Nothing changed, because a different request to the key has used the same `Idempotency-Key`.
     IdempotencyKeyReused,
     /// Nothing changed, because the given key is locked by the given transaction.
     Locked(Bytes, LockOwner),
     /// The result of a step of a transaction.
-    Transacted(Box<Transacted>),
+    Transacted(Box<TxnCommandResult>),
     /// Nothing changed, because earlier transactions in the same log entry have reached the limit on the bytes of rows
     /// that one entry may read and rewrite.
     EntryBudgetExceeded,
@@ -187,9 +187,9 @@ pub enum Reply {
 
 /// The result of a transaction command, with the information that the leader needs to track locks and expiries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Transacted {
+pub struct TxnCommandResult {
     /// The response to the sender of the command.
-    pub response: TxnReply,
+    pub TxnCommandResult: TxnReply,
     /// The keys whose locks the command released.
     pub released_keys: Vec<Bytes>,
     /// The written or released keys whose rows contain something that expires, each with the expiry in shard time.

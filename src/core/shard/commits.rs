@@ -19,7 +19,7 @@ const RETENTION_MILLIS: u64 = 10_000;
 const BITMAPS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
 /// When a transaction commits, this many of the newest bitmaps of committed transactions are searched for the one that
 /// covers its id. A miss only wastes space on a duplicate bitmap.
-const BITMAPS_SEARCHED: Threshold<usize> = threshold!("commit-blocks-searched", 16);
+const RECENT_BITMAPS_SEARCHED_MAX: Threshold<usize> = threshold!("commit-blocks-searched", 16);
 
 /// The transactions that a shard has recently committed, so that a coordinator can learn the outcome after a lost
 /// response.
@@ -40,7 +40,7 @@ struct CommitBitmap {
     /// The shard's revision after the last commit in this bitmap.
     revision: u64,
     /// The shard's service time (its clock minus outages) at the last commit in this bitmap, in milliseconds.
-    time: u64,
+    last_commit_time: u64,
 }
 
 /// Always equal, so that comparing two state machines considers only their replicated state.
@@ -60,7 +60,7 @@ fn bitmap_position(id: TxnId) -> (TxnId, u64) {
 
 impl RecentCommits {
     /// Creates an empty record, in which commits up to `revision` are unknown.
-    pub fn since(revision: u64) -> RecentCommits {
+    pub fn starting_after(revision: u64) -> RecentCommits {
         RecentCommits { bitmaps: VecDeque::new(), untracked_up_to: revision }
     }
 
@@ -72,18 +72,18 @@ impl RecentCommits {
     pub fn add(&mut self, id: TxnId, revision: u64, time: u64) {
         let (first, bit) = bitmap_position(id);
         if let Some(bitmap) =
-            self.bitmaps.iter_mut().rev().take(BITMAPS_SEARCHED.get()).find(|bitmap| bitmap.first == first)
+            self.bitmaps.iter_mut().rev().take(RECENT_BITMAPS_SEARCHED_MAX.get()).find(|bitmap| bitmap.first == first)
         {
-            *bitmap = CommitBitmap { first, bits: bitmap.bits | bit, revision, time };
+            *bitmap = CommitBitmap { first, bits: bitmap.bits | bit, revision, last_commit_time: time };
             return;
         }
         while let Some(oldest) = self.bitmaps.front()
-            && (self.bitmaps.len() >= BITMAPS_MAX.get() || time.saturating_sub(oldest.time) > RETENTION_MILLIS)
+            && (self.bitmaps.len() >= BITMAPS_MAX.get() || time.saturating_sub(oldest.last_commit_time) > RETENTION_MILLIS)
         {
             self.mark_untracked_up_to(oldest.revision);
             self.bitmaps.pop_front();
         }
-        self.bitmaps.push_back(CommitBitmap { first, bits: bit, revision, time });
+        self.bitmaps.push_back(CommitBitmap { first, bits: bit, revision, last_commit_time: time });
         self.bitmaps.shrink_to(4 * self.bitmaps.len());
     }
 

@@ -71,7 +71,7 @@ pub fn version_of_corrupt_value(corrupt: &CorruptValue) -> Option<u64> {
 /// Rebuilds another replica's corrupt copy of the row of `key`, by joining the header in `start` with the local value.
 /// Returns `None` unless the result has the given `hash`. The headers can differ because one replica may still store a
 /// long value with an old header, while another received it in a raft snapshot with the current one.
-pub fn rebuild_with_header(view: &View, key: &[u8], hash: u64, start: &[u8]) -> Result<Option<Bytes>, EngineError> {
+pub fn rebuild_row_with_header(view: &View, key: &[u8], hash: u64, start: &[u8]) -> Result<Option<Bytes>, EngineError> {
     let Some(row) = view.get(Table::Data, key)? else { return Ok(None) };
     let rebuilt = Bytes::from([row_header_bytes(start), &row[row_header_bytes(&row).len()..]].concat());
     Ok((row_hash(key, &rebuilt) == hash).then_some(rebuilt))

@@ -25,7 +25,7 @@ const TOMBSTONES_MAX: Threshold<usize> = threshold!("unswept-ranges", 16);
 const SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("sweep-rows", 2048), 1 << 20);
 /// The row and byte limits for the deleted rows that `DeleteRange` itself removes, so that a small range needs no
 /// `SweepTombstones` command.
-const FIRST_SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("first-sweep-rows", 4), 16 << 10);
+const INLINE_SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("first-sweep-rows", 4), 16 << 10);
 
 impl KvMachine {
     /// Returns the revision of the latest range tombstone that covers `key`. All versions up to it are deleted.
@@ -66,7 +66,7 @@ impl KvMachine {
         if let Some(revision) = self.deleted_at(&key, &row) {
             self.removals.add(&key, revision);
             let before = RowSummary::with_stats(stats, row.content.as_ref());
-            self.replace_row(key, before, &Row { content: None, ..row }, ChangeCause::Sweep, batch);
+            self.replace_row(key, before, &Row { content: None, ..row }, ChangeCause::RangeTombstoneSweep, batch);
         }
         Ok(())
     }
@@ -98,7 +98,7 @@ impl KvMachine {
             kind: ChangeKind::DeleteRange(end.clone()),
         });
         self.deleted_range = Some(range);
-        self.sweep_newest_tombstone(FIRST_SWEEP_LIMITS, batch)?;
+        self.sweep_newest_tombstone(INLINE_SWEEP_LIMITS, batch)?;
         Ok(Reply::RangeDeleted { is_at_boundary: end == self.shard.range.end, end })
     }
 

@@ -10,7 +10,7 @@ use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, ShardId},
     wire::{
         FrozenShard, TxnOp,
-        encoding::{Conditional, Delete, Form, Idempotent, Set, Update},
+        encoding::{Conditional, Delete, WriteForm, Idempotent, Set, Update},
     },
 };
 
@@ -26,7 +26,7 @@ enum LoggedCommand<'a> {
     Conditional { epoch_version: u64, form: Conditional<'a> },
     Update { epoch_version: u64, form: Update<'a>, value_bytes_max: u64, time: u64 },
     Expire { epoch_version: u64, time: u64, keys: Cow<'a, [Bytes]> },
-    Once { epoch_version: u64, form: Idempotent<'a>, time: u64 },
+    IdempotentWrite { epoch_version: u64, form: Idempotent<'a>, time: u64 },
     Txn { epoch_version: u64, op: Cow<'a, TxnOp>, value_bytes_max: u64, time: u64 },
     Absorb { right: Cow<'a, Box<FrozenShard>>, time: u64 },
     PinnedSplit { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: ShardStats },
@@ -34,14 +34,14 @@ enum LoggedCommand<'a> {
     Sweep,
     Freeze { epoch_version: u64, stats: ShardStats },
     ConfirmMerge { epoch_version: u64 },
-    Pin { epoch_version: u64 },
+    PinBoundary { epoch_version: u64 },
     RaiseGeneration { epoch_version: u64, generation: u64 },
     SetClock { time: u64, ends_outage: bool, wall: Option<WallTime> },
 }
 
 /// Returns whether an encoded command is an `Absorb`. This runs for every entry, so it checks the tag without decoding.
 #[inline]
-pub(super) fn is_absorb(command: &[u8]) -> bool {
+pub(super) fn is_absorb_command(command: &[u8]) -> bool {
     command.starts_with(&[crate::wire::VERSION, 11])
 }
 
@@ -50,12 +50,12 @@ impl LoggedCommand<'_> {
     fn from_command(command: &Command) -> LoggedCommand<'_> {
         match *command {
             Command::Write(ref write, ProposalContext { epoch_version, value_bytes_max, time }) => {
-                match Form::of(write) {
-                    Form::Set(form) => LoggedCommand::Set { epoch_version, form },
-                    Form::Delete(form) => LoggedCommand::Delete { epoch_version, form },
-                    Form::Conditional(form) => LoggedCommand::Conditional { epoch_version, form },
-                    Form::Update(form) => LoggedCommand::Update { epoch_version, form, value_bytes_max, time },
-                    Form::Idempotent(form) => LoggedCommand::Once { epoch_version, form, time },
+                match WriteForm::of(write) {
+                    WriteForm::Set(form) => LoggedCommand::Set { epoch_version, form },
+                    WriteForm::Delete(form) => LoggedCommand::Delete { epoch_version, form },
+                    WriteForm::Conditional(form) => LoggedCommand::Conditional { epoch_version, form },
+                    WriteForm::Update(form) => LoggedCommand::Update { epoch_version, form, value_bytes_max, time },
+                    WriteForm::Idempotent(form) => LoggedCommand::IdempotentWrite { epoch_version, form, time },
                 }
             }
             Command::ChangePeer { conf_ver, peer } => LoggedCommand::ChangePeer { conf_ver, peer },
@@ -72,7 +72,7 @@ impl LoggedCommand<'_> {
             }
             Command::SweepTombstones => LoggedCommand::Sweep,
             Command::SetClock { time, ends_outage, wall } => LoggedCommand::SetClock { time, ends_outage, wall },
-            Command::PinBoundary { epoch_version } => LoggedCommand::Pin { epoch_version },
+            Command::PinBoundary { epoch_version } => LoggedCommand::PinBoundary { epoch_version },
             Command::RaiseGeneration { epoch_version, generation } => {
                 LoggedCommand::RaiseGeneration { epoch_version, generation }
             }
@@ -90,23 +90,23 @@ impl LoggedCommand<'_> {
 
     #[inline]
     fn into_command(self) -> Command {
-        let plain = ProposalContext::plain;
+        let plain = ProposalContext::without_time_or_size_limit;
         match self {
             LoggedCommand::Set { epoch_version, form } => {
-                Command::Write(Form::Set(form).into_write(), plain(epoch_version))
+                Command::Write(WriteForm::Set(form).into_write(), plain(epoch_version))
             }
             LoggedCommand::Delete { epoch_version, form } => {
-                Command::Write(Form::Delete(form).into_write(), plain(epoch_version))
+                Command::Write(WriteForm::Delete(form).into_write(), plain(epoch_version))
             }
             LoggedCommand::Conditional { epoch_version, form } => {
-                Command::Write(Form::Conditional(form).into_write(), plain(epoch_version))
+                Command::Write(WriteForm::Conditional(form).into_write(), plain(epoch_version))
             }
             LoggedCommand::Update { epoch_version, form, value_bytes_max, time } => Command::Write(
-                Form::Update(form).into_write(),
+                WriteForm::Update(form).into_write(),
                 ProposalContext { epoch_version, value_bytes_max, time },
             ),
-            LoggedCommand::Once { epoch_version, form, time } => {
-                Command::Write(Form::Idempotent(form).into_write(), ProposalContext { time, ..plain(epoch_version) })
+            LoggedCommand::IdempotentWrite { epoch_version, form, time } => {
+                Command::Write(WriteForm::Idempotent(form).into_write(), ProposalContext { time, ..plain(epoch_version) })
             }
             LoggedCommand::ChangePeer { conf_ver, peer } => Command::ChangePeer { conf_ver, peer },
             LoggedCommand::RemovePeer { conf_ver, replica } => Command::RemovePeer { conf_ver, replica },
@@ -124,7 +124,7 @@ impl LoggedCommand<'_> {
             }
             LoggedCommand::Sweep => Command::SweepTombstones,
             LoggedCommand::SetClock { time, ends_outage, wall } => Command::SetClock { time, ends_outage, wall },
-            LoggedCommand::Pin { epoch_version } => Command::PinBoundary { epoch_version },
+            LoggedCommand::PinBoundary { epoch_version } => Command::PinBoundary { epoch_version },
             LoggedCommand::RaiseGeneration { epoch_version, generation } => {
                 Command::RaiseGeneration { epoch_version, generation }
             }
@@ -171,11 +171,11 @@ mod tests {
         let peer = Peer { replica, store: StoreId(2), role: PeerRole::Learner };
         let epoch = Epoch { conf_ver, version: epoch_version };
         let left = ShardStats { bytes: 8, checksum: 9 };
-        let plain = ProposalContext::plain(epoch_version);
+        let plain = ProposalContext::without_time_or_size_limit(epoch_version);
         let put = Write::plain("k".into(), Edit::Put("v".into()));
         let conditional = Write { when: When::Version(8), detail: WriteDetail::Version, ..put.clone() };
         let timed = Write { ttl: Ttl::Millis(9), detail: WriteDetail::OldValue, ..put.clone() };
-        let once = Write { detail: WriteDetail::Number, ..put.clone() }.once(b"id");
+        let once = Write { detail: WriteDetail::NumericResult, ..put.clone() }.with_deduplication_id(b"id");
         let once_bytes = [b"\x09\x04\x01k\x00\x00\x01v\x01", &once.id.unwrap().bytes()[..], b"\x03"].concat();
         let commands: [(Command, &[u8]); 10] = [
             (Command::Write(put, plain), b"\x00\x04\x01k\x01v"),
@@ -198,10 +198,10 @@ mod tests {
         for (command, bytes) in commands {
             let bytes = [&[VERSION], bytes].concat();
             assert_eq!(encode(&command), bytes, "{command:?}");
-            assert!(!is_absorb(&bytes), "{command:?}");
+            assert!(!is_absorb_command(&bytes), "{command:?}");
             assert_eq!(decode(&bytes), Ok(command));
         }
-        let right = Box::new(FrozenShard { machine: Bytes::new(), rows: Vec::new() });
-        assert!(is_absorb(&encode(&Command::Absorb { right, time: 3 })));
+        let right = Box::new(FrozenShard { encoded_state_machine: Bytes::new(), rows: Vec::new() });
+        assert!(is_absorb_command(&encode(&Command::Absorb { right, time: 3 })));
     }
 }

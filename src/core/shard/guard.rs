@@ -85,7 +85,7 @@ impl<'a> ShardView<'a> {
     /// shard that is frozen for a merge serves no keys, and neither does a replica with a partly installed raft
     /// snapshot.
     #[inline]
-    pub(super) fn machine_serving(&self, key: &[u8]) -> Result<Option<&KvMachine>, EngineError> {
+    pub(super) fn machine_if_serving(&self, key: &[u8]) -> Result<Option<&KvMachine>, EngineError> {
         if self.is_installing()? {
             probe!(Snapshots, "a read is refused since a snapshot replaces its rows");
             return Ok(None);
@@ -138,10 +138,10 @@ impl<'a> ShardView<'a> {
             let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default();
             return Ok(Ok(match self.machine()? {
                 Some((_, machine)) if machine.is_serving() => GuardedRow::new(machine, key, row),
-                _ => GuardedRow { row, deleted_at: 0, logged_time: 0 },
+                _ => GuardedRow { row, deleted_at: 0, last_applied_timestamp: 0 },
             }));
         });
-        let Some(machine) = self.machine_serving(key)? else {
+        let Some(machine) = self.machine_if_serving(key)? else {
             probe!(Ttls, "a split takes a key away while its read waits");
             return Ok(Err(NotOwned));
         };
@@ -160,7 +160,7 @@ impl<'a> ShardView<'a> {
     /// Returns the shard, epoch and applied index for a read trace. `machine` must come from [`Self::machine_serving`].
     fn as_of(&self, machine: &KvMachine) -> ReadPosition {
         let applied = self.applied().expect("the state machine is already loaded");
-        ReadPosition { shard: self.shard, epoch: machine.shard().epoch, applied }
+        ReadPosition { shard: self.shard, epoch: machine.shard().epoch, applied_index: applied }
     }
 
     /// Passes the rows of `range` to `take`, until it returns false or the rows total about `bytes_max` bytes. Returns
@@ -234,14 +234,14 @@ impl<'a> ShardView<'a> {
         range: &KeyRange,
         rows_max: usize,
     ) -> Result<Result<KeyPage, NotOwned>, EngineError> {
-        if !self.machine_serving(&range.start)?.is_some_and(|machine| machine.shard().range.covers(range)) {
+        if !self.machine_if_serving(&range.start)?.is_some_and(|machine| machine.shard().range.covers(range)) {
             return Ok(Err(NotOwned));
         }
-        let flagged = self.view.flagged_keys(&range.start, &range.end, rows_max)?;
+        let flagged = self.view.keys_with_metadata(&range.start, &range.end, rows_max)?;
         let mut keys = Vec::new();
         for key in flagged.keys {
             if RowHeader::read(self.view, &key)?
-                .is_some_and(|header| header.row.writer().is_some() && !header.row.is_private(&key))
+                .is_some_and(|header| header.row.write_lock().is_some() && !header.row.is_hidden_from_clients(&key))
             {
                 keys.push(key.into());
             }
@@ -260,7 +260,7 @@ impl<'a> ShardView<'a> {
         mut take: impl FnMut(&Bytes, GuardedRow) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
         planted!(PanicOverScan, panic!("a scan panics on purpose"));
-        let Some(machine) = self.machine_serving(&range.start)? else { return Ok(Err(NotOwned)) };
+        let Some(machine) = self.machine_if_serving(&range.start)? else { return Ok(Err(NotOwned)) };
         let own = &machine.shard().range;
         let ends_here = !range.end.is_empty() && (own.end.is_empty() || range.end <= own.end);
         let end = if ends_here { &range.end } else { &own.end };
@@ -307,7 +307,7 @@ impl<'a> ShardView<'a> {
             if let Some(traced) = &mut traced {
                 traced.push((key.clone(), guarded.state()));
             }
-            if !row.is_private(&key) && (bytes > 0 && bytes + length > bytes_max || !take(&key, guarded)) {
+            if !row.is_hidden_from_clients(&key) && (bytes > 0 && bytes + length > bytes_max || !take(&key, guarded)) {
                 stop = Some(order.position_of(key));
                 break;
             }
@@ -333,7 +333,7 @@ impl Row {
     /// primary lock, or the write ids of another key. A client's key may collide with an internal key, but its row then
     /// has a value, or the lock of a transaction that may write one.
     #[inline]
-    pub(crate) fn is_private(&self, key: &[u8]) -> bool {
+    pub(crate) fn is_hidden_from_clients(&self, key: &[u8]) -> bool {
         self.content.is_none()
             && self.lock.as_ref().map_or_else(|| WriteId::is_bucket(key), |lock| lock.owner.primary == key)
     }
@@ -346,16 +346,16 @@ pub(crate) struct LinearizableReadBounds {
     pub expiry_cutoff: u64,
     /// The transaction that the read has already waited for at its key. Any other lock on that key was taken after the
     /// read began.
-    pub waited_for: Option<TxnId>,
+    pub waited_for_txn: Option<TxnId>,
 }
 
 /// The state of a key, as seen by a linearizable read.
 pub(crate) enum CurrentValue {
     /// The key's current content. No lock blocks the read.
-    Free(Option<VersionedValue>),
+    NotLocked(Option<VersionedValue>),
     /// The content from before a write lock that was taken after the read began. The read need not wait for that lock,
     /// but the transaction may already have committed a newer value.
-    BeforeLock(Option<VersionedValue>),
+    ValueBeforeLock(Option<VersionedValue>),
     /// The read has to wait until this transaction releases the key.
     Locked(LockOwner),
     /// The value expired at the given shard time. The read has to wait for its removal.
@@ -365,7 +365,7 @@ pub(crate) enum CurrentValue {
 /// The state of a key in a point-in-time snapshot, whose reader cannot wait for a lock to be released or an expired
 /// value to be removed.
 pub(crate) struct PinnedValue {
-    pub content: Option<VersionedValue>,
+    pub PointInTimeValue: Option<VersionedValue>,
     /// The transaction that may have committed a newer value, and the version that it has reserved.
     pub writer: Option<(LockOwner, u64)>,
 }
@@ -377,7 +377,7 @@ pub(crate) struct GuardedRow {
     /// The revision of the range tombstone that hides the value, or zero if there is none.
     deleted_at: u64,
     /// The latest timestamp in the shard's applied log.
-    logged_time: u64,
+    last_applied_timestamp: u64,
 }
 
 impl GuardedRow {
@@ -388,7 +388,7 @@ impl GuardedRow {
         if deleted_at.is_some() {
             row.content = None;
         }
-        GuardedRow { row, deleted_at: deleted_at.unwrap_or(0), logged_time: machine.time() }
+        GuardedRow { row, deleted_at: deleted_at.unwrap_or(0), last_applied_timestamp: machine.time() }
     }
 
     fn state(&self) -> KeyState {
@@ -417,34 +417,34 @@ impl GuardedRow {
         let Some(lock) = lock else {
             return match expired {
                 Some(expiry) => CurrentValue::Expired(expiry),
-                None => CurrentValue::Free(content),
+                None => CurrentValue::NotLocked(content),
             };
         };
         let may_write = lock.reserved_version.is_some();
         planted!(ReadIgnoresLock, let may_write = false);
         // A lock that was taken before the read began blocks the read, since its transaction may already have been
         // acknowledged. A lock that was taken later does not.
-        let is_later = start_of_read.waited_for.is_some_and(|id| id != lock.owner.id);
+        let is_later = start_of_read.waited_for_txn.is_some_and(|id| id != lock.owner.id);
         probe!(Ttls, is_later && may_write, "a read passes a hold that began during it");
         // An expired key cannot be removed while it is locked, even by a read lock, so the read must wait for the
         // release.
         if may_write && !is_later || expired.is_some() {
             CurrentValue::Locked(lock.owner)
         } else if may_write {
-            CurrentValue::BeforeLock(content)
+            CurrentValue::ValueBeforeLock(content)
         } else {
-            CurrentValue::Free(content)
+            CurrentValue::NotLocked(content)
         }
     }
 
     /// Returns the key's state for a consistent snapshot or an export. A value is omitted if its TTL and grace period
     /// ran out before the latest timestamp in the log. No later leader's clock is behind that timestamp, so no later
     /// read can return the value either. A locked value is kept, since its transaction may renew the TTL.
-    pub fn pinned(self) -> PinnedValue {
-        let overdue = self.logged_time.saturating_sub(EXPIRY_GRACE_MILLIS);
+    pub fn into_point_in_time_value(self) -> PinnedValue {
+        let overdue = self.last_applied_timestamp.saturating_sub(EXPIRY_GRACE_MILLIS);
         let is_overdue = self.row.lock.is_none() && self.expiry_before(overdue).is_some();
-        let writer = self.row.writer().map(|(owner, version)| (owner.clone(), version));
-        PinnedValue { content: self.row.content.filter(|_| !is_overdue), writer }
+        let writer = self.row.write_lock().map(|(owner, version)| (owner.clone(), version));
+        PinnedValue { PointInTimeValue: self.row.content.filter(|_| !is_overdue), writer }
     }
 
     /// Returns the key's state for a transaction that reads without locks, and falls back to locking if a key is
@@ -458,13 +458,13 @@ impl GuardedRow {
         last_removal: u64,
     ) -> ObservedKey {
         let is_overdue = self.expiry_before(overdue).is_some();
-        let is_in_doubt = is_overdue || self.row.writer().is_some();
+        let is_in_doubt = is_overdue || self.row.write_lock().is_some();
         planted!(ReadOnlyTxnIgnoresLocks, let is_in_doubt = is_overdue);
         ObservedKey {
             found: self.row.content.as_ref().map(|content| content.to_read_result(time, needs_value)),
             expires_at_ms: self.row.unix_expiry(),
             revision,
-            last_removal: last_removal.max(self.deleted_at),
+            last_removal_revision: last_removal.max(self.deleted_at),
             is_in_doubt,
             unix_time: None,
         }

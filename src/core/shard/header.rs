@@ -57,7 +57,7 @@ impl RowHeader {
 
     /// Returns whether the header has a lock, write ids or an absolute TTL deadline, so that decoding it may require
     /// reading a long value. Headers that are long only because of large numbers are not detected.
-    pub fn is_long(&self) -> bool {
+    pub fn may_exceed_preview(&self) -> bool {
         self.row.lock.is_some() || !self.row.writes.is_empty() || self.row.absolute_expiry.is_some()
     }
 

@@ -32,7 +32,7 @@ const GENERATION_SHIFT: u32 = 44;
 
 /// Makes the shards of a new cluster look old in simulations: their initial revision and time are multiples of this
 /// value, so that runs cover high revisions and widely differing shard clocks. Zero in production.
-const INITIAL_SHARD_AGE: Threshold<u64> = threshold!("first-shard-age", 0);
+const SIMULATED_INITIAL_SHARD_AGE: Threshold<u64> = threshold!("first-shard-age", 0);
 
 /// The key-value state machine of one replica: the shard descriptor, statistics over its rows, and other replicated
 /// metadata. The rows themselves are stored in the engine.
@@ -48,7 +48,7 @@ pub struct KvMachine {
     pub(super) time: u64,
     /// The highest transaction number for which new primary locks are rejected, so that an aborted transaction cannot
     /// commit later.
-    pub(super) txn_fence: u64,
+    pub(super) fenced_txn_number_max: u64,
     /// The state of merges, range tombstones and boundaries that an administrator created. `None` until the shard has
     /// had one of them.
     pub(super) range_state: Option<Box<RangeState>>,
@@ -62,7 +62,7 @@ pub struct KvMachine {
     pub(super) replays: ReplaySummary,
     /// The transaction results that are kept for retries, of which `replays` is the summary. Filled only while the
     /// machine is transferred in a raft snapshot, a split or a merge.
-    pub(super) packed_replays: ReplayTable,
+    pub(super) packed_txn_results: ReplayTable,
     /// The offsets from `time` to wall clocks, and the total outage time. `None` until a leader logs them, which
     /// requires cluster version 18.
     pub(super) clock: Option<ClockState>,
@@ -71,12 +71,12 @@ pub struct KvMachine {
     pub(super) removals: RecentRemovals,
     pub(super) commits: RecentCommits,
     /// Whether a command with a timestamp was applied since the last call of `take_has_timestamp`.
-    pub(super) saw_timestamp: bool,
+    pub(super) has_applied_timestamp: bool,
     /// The bytes of rows read since the last call of `take_bytes_read`.
     pub(super) bytes_read: u64,
     /// The bytes of rows that the transactions of the current log entry have read and may have rewritten, counted to
     /// limit the work of one entry. `take_bytes_read` resets it after each entry.
-    pub(super) entry_copied_bytes: u64,
+    pub(super) txn_bytes_read_in_entry: u64,
     /// The events emitted since the last call of `take_events`.
     pub(super) events: Vec<Event>,
     /// The row changes since the last call of `take_changes`.
@@ -94,17 +94,17 @@ crate::tagged_fields!(KvMachine {
         prepared_split,
         revision,
         time,
-        txn_fence,
+        fenced_txn_number_max,
         range_state,
         sessions,
         packed_sessions,
         replays,
-        packed_replays,
+        packed_txn_results,
         removals,
         commits,
-        saw_timestamp,
+        has_applied_timestamp,
         bytes_read,
-        entry_copied_bytes,
+        txn_bytes_read_in_entry,
         events,
         changes,
         deleted_range,
@@ -192,8 +192,8 @@ impl KvMachine {
     /// current revision as unknown. Used for a newly loaded machine, which has not seen that history.
     pub(super) fn reset_recent_history(self) -> KvMachine {
         KvMachine {
-            removals: RecentRemovals::since(self.revision),
-            commits: RecentCommits::since(self.revision),
+            removals: RecentRemovals::tracking_after_revision(self.revision),
+            commits: RecentCommits::starting_after(self.revision),
             ..self
         }
     }
@@ -206,7 +206,7 @@ impl KvMachine {
         planted!(RestoreRepeatsVersions, let generation = 0);
         self.revision = self.revision.max(generation << GENERATION_SHIFT);
         let end = &self.shard.range.end;
-        Reply::Range(if end.is_empty() { RangeReply::Done } else { RangeReply::Next(end.clone().into()) })
+        Reply::Range(if end.is_empty() { RangeReply::Done } else { RangeReply::ContinueAt(end.clone().into()) })
     }
 
     /// Returns an upper bound for the revision at which `key` was last removed.
@@ -218,7 +218,7 @@ impl KvMachine {
     /// Returns this machine with the `txn_fence` of `other`, so that transactions which `other` has aborted cannot take
     /// a primary lock here and commit.
     pub(crate) fn with_txn_fence_from(self, other: &KvMachine) -> KvMachine {
-        KvMachine { txn_fence: other.txn_fence, ..self }
+        KvMachine { fenced_txn_number_max: other.fenced_txn_number_max, ..self }
     }
 
     /// Creates the state machine for a shard without keys.
@@ -228,7 +228,7 @@ impl KvMachine {
 
     /// Creates the state machine for one of the initial shards of a new cluster.
     pub(crate) fn bootstrap(shard: Shard) -> KvMachine {
-        let age = INITIAL_SHARD_AGE.get() * (shard.id.0 % 7);
+        let age = SIMULATED_INITIAL_SHARD_AGE.get() * (shard.id.0 % 7);
         let machine = KvMachine::empty(shard);
         KvMachine { revision: machine.revision + age, time: age, ..machine }.reset_recent_history()
     }
@@ -272,7 +272,7 @@ impl KvMachine {
     /// Advances the shard time to a command's timestamp. Zero means that the command has no timestamp.
     pub(super) fn advance_time(&mut self, time: u64) {
         self.time = self.time.max(time);
-        self.saw_timestamp |= time > 0;
+        self.has_applied_timestamp |= time > 0;
     }
 
     /// Recomputes the shard stats from the rows in `view`, and returns whether they match the tracked stats.
@@ -332,7 +332,7 @@ impl KvMachine {
     ) -> ShardStats {
         let bytes = new.encode();
         let is_locked = new.lock.is_some();
-        if new.content.as_ref().map(|content| content.version) != old.state.version && cause != ChangeCause::Sweep {
+        if new.content.as_ref().map(|content| content.version) != old.state.version && cause != ChangeCause::RangeTombstoneSweep {
             self.emit_watch_event(&key, new.content.as_ref().zip(bytes.as_ref()), cause);
         }
         let stats =
@@ -352,7 +352,7 @@ impl KvMachine {
             Some(bytes) if old.long_value.is_some() && old.long_value == new.long_value => {
                 batch.put_long_lived_header(&key, bytes, value_bytes)
             }
-            Some(bytes) if cause == ChangeCause::Lock => batch.put_or_restore(&key, bytes),
+            Some(bytes) if cause == ChangeCause::Lock => batch.put_or_revert_header(&key, bytes),
             bytes => batch.write(Table::Data, &key, bytes),
         }
         let epoch = self.shard.epoch;

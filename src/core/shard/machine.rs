@@ -62,12 +62,12 @@ impl Machine for KvMachine {
     }
 
     #[inline]
-    fn claimed_shard(&self, command: &[u8]) -> Option<Shard> {
-        if !encoding::is_absorb(command) {
+    fn shard_taken_over_by(&self, command: &[u8]) -> Option<Shard> {
+        if !encoding::is_absorb_command(command) {
             return None;
         }
         let Command::Absorb { right, .. } = decode(command).ok()? else { return None };
-        let right = KvMachine::decode(&right.machine).ok()?.shard;
+        let right = KvMachine::decode(&right.encoded_state_machine).ok()?.shard;
         planted!(NoOpMergeDestroysReplicas, return Some(right));
         self.may_absorb(&right).then_some(right)
     }
@@ -102,18 +102,18 @@ impl Machine for KvMachine {
             Command::Write(write, _) => row_access_of_write(write),
             // These commands may rewrite whole rows. For example, dropping an expired write id from a row's header
             // rewrites the unchanged value too.
-            Command::Expire { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => RowAccess::Copies,
-            Command::Absorb { .. } => RowAccess::Imports,
-            Command::Txn(op, _) if op.may_amplify() => RowAccess::Copies,
+            Command::Expire { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => RowAccess::CopiesOldValue,
+            Command::Absorb { .. } => RowAccess::ImportsShardRows,
+            Command::Txn(op, _) if op.may_amplify_bytes() => RowAccess::CopiesOldValue,
             // All other transaction commands enforce their own limit on the bytes of rows that they rewrite, see
             // `Reply::EntryBudgetExceeded`.
             Command::Txn(..) => RowAccess::Reads,
-            _ => RowAccess::Replaces,
+            _ => RowAccess::ReplacesRow,
         }
     }
 
     fn take_bytes_read(&mut self) -> u64 {
-        self.entry_copied_bytes = 0;
+        self.txn_bytes_read_in_entry = 0;
         std::mem::take(&mut self.bytes_read)
     }
 
@@ -145,8 +145,8 @@ impl Machine for KvMachine {
         self.deleted_range.take()
     }
 
-    fn take_has_timestamp(&mut self) -> bool {
-        std::mem::take(&mut self.saw_timestamp)
+    fn take_applied_timestamp_flag(&mut self) -> bool {
+        std::mem::take(&mut self.has_applied_timestamp)
     }
 
     /// Encodes the machine's row together with its client sessions. Keys and values are sent separately, in chunks.
@@ -170,9 +170,9 @@ fn row_access_of_write(write: &Write) -> RowAccess {
     match (write.id.filter(|id| id.is_stored_in_key_row()), write.when, &write.edit) {
         (Some(_), When::Always, _) => RowAccess::Reads,
         // Storing the write id rewrites the whole row, even if the condition fails and the value is unchanged.
-        (Some(_), ..) => RowAccess::Copies,
-        _ if write.detail == WriteDetail::OldValue || write.edit.may_copy_old_value() => RowAccess::Copies,
-        (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowAccess::Replaces,
+        (Some(_), ..) => RowAccess::CopiesOldValue,
+        _ if write.detail == WriteDetail::OldValue || write.edit.may_copy_old_value() => RowAccess::CopiesOldValue,
+        (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowAccess::ReplacesRow,
         _ => RowAccess::Reads,
     }
 }

@@ -18,12 +18,12 @@ impl Serialize for KvMachine {
         let row = ShardRow {
             first: (&self.shard, self.stats, &self.prepared_split, self.revision),
             time: self.time,
-            fence: self.txn_fence,
+            fence: self.fenced_txn_number_max,
             tail: &self.range_state,
             sessions: &self.sessions,
             packed_sessions: &self.packed_sessions,
             replays: &self.replays,
-            packed_replays: &self.packed_replays,
+            packed_replays: &self.packed_txn_results,
             tagged: self.tagged_fields(),
         };
         row.serialize(serializer)
@@ -52,12 +52,12 @@ impl KvMachine {
             prepared_split,
             revision,
             time,
-            txn_fence,
+            fenced_txn_number_max: txn_fence,
             range_state,
             sessions,
             packed_sessions,
             replays,
-            packed_replays,
+            packed_txn_results: packed_replays,
             ..KvMachine::blank()
         };
         machine.with_fields(tagged).map_err(|field| CodecError::Malformed(field.to_string()))
@@ -66,7 +66,7 @@ impl KvMachine {
 
 impl TrailingField for SessionSummary {
     fn is_in_use(&self) -> bool {
-        self.is_used()
+        self.has_session_writes()
     }
 }
 
@@ -78,7 +78,7 @@ impl TrailingField for SessionTable {
 
 impl TrailingField for ReplaySummary {
     fn is_in_use(&self) -> bool {
-        self.is_used()
+        self.has_ever_stored_results()
     }
 }
 

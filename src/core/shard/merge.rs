@@ -20,14 +20,14 @@ impl KvMachine {
     /// Decodes the state machine of a shard that is frozen for a merge. Returns `None` unless the accompanying rows
     /// match its range and checksums.
     pub(crate) fn from_frozen(frozen: &FrozenShard) -> Option<KvMachine> {
-        let machine = KvMachine::decode(&frozen.machine).ok()?;
+        let machine = KvMachine::decode(&frozen.encoded_state_machine).ok()?;
         let stats = frozen
             .rows
             .iter()
             .fold(ShardStats::default(), |stats, (key, row)| stats.plus(ShardStats::from_row(key, row)));
         let are_in_range = frozen.rows.iter().all(|(key, _)| machine.shard.range.contains(key));
         let has_sessions = machine.sessions.matches_table(&machine.packed_sessions);
-        let has_replays = machine.replays.matches_table(&machine.packed_replays);
+        let has_replays = machine.replays.matches_table(&machine.packed_txn_results);
         (machine.is_frozen() && are_in_range && has_sessions && has_replays && stats == machine.stats)
             .then_some(machine)
     }
@@ -60,7 +60,7 @@ impl KvMachine {
     /// Returns the response to a right neighbour that has been merged into this shard: whether all members of this
     /// shard have applied the merge. The neighbour keeps its replicas until they have.
     pub(crate) fn merge_status_response(&self) -> RangeReply {
-        if self.has_unconfirmed_merge() { RangeReply::Unconfirmed } else { RangeReply::Done }
+        if self.has_unconfirmed_merge() { RangeReply::MergeUnconfirmed } else { RangeReply::Done }
     }
 
     /// Returns whether an `Absorb` command would merge `right` into this shard in the current state.
@@ -74,7 +74,7 @@ impl KvMachine {
     /// Applies `Absorb`, which merges the `frozen` right neighbour into this shard. `time` is this shard's time at
     /// proposal. The store has already ensured that no other local replica owns the neighbour's key range.
     pub(super) fn absorb(&mut self, frozen: FrozenShard, time: u64, batch: &mut Batch) -> Result<Reply, EngineError> {
-        let right = KvMachine::decode(&frozen.machine)?;
+        let right = KvMachine::decode(&frozen.encoded_state_machine)?;
         if !self.may_absorb(&right.shard) {
             // The merge is also done if this shard already contains the first key of `right`. `has_absorbed` misses
             // that case if `right` was recreated after a quorum loss, which raised its epoch version.
@@ -95,12 +95,12 @@ impl KvMachine {
             Epoch { conf_ver: own.conf_ver.max(other.conf_ver), version: own.version.max(other.version) + 1 };
         planted!(MergeLowVersion, self.shard.epoch.version = own.version + 1);
         self.shard.range.end.clone_from(&right.shard.range.end);
-        planted!(MergeLosesRevision | MergeForgetsAbortedTxns, keep before = (self.revision, self.txn_fence));
+        planted!(MergeLosesRevision | MergeForgetsAbortedTxns, keep before = (self.revision, self.fenced_txn_number_max));
         self.revision = self.revision.max(right.revision);
-        self.txn_fence = self.txn_fence.max(right.txn_fence);
+        self.fenced_txn_number_max = self.fenced_txn_number_max.max(right.fenced_txn_number_max);
         planted!(MergeLosesRevision, self.revision = before.0);
-        planted!(MergeForgetsAbortedTxns, self.txn_fence = before.1);
-        (self.removals, self.prepared_split) = (RecentRemovals::since(self.revision), None);
+        planted!(MergeForgetsAbortedTxns, self.fenced_txn_number_max = before.1);
+        (self.removals, self.prepared_split) = (RecentRemovals::tracking_after_revision(self.revision), None);
         self.commits.mark_untracked_up_to(right.revision);
         let state = self.range_state_mut();
         state.has_unconfirmed_merge = true;
@@ -109,10 +109,10 @@ impl KvMachine {
         planted!(MergeKeepsOldNeighbour, state.right_neighbour = next);
         self.stats = self.stats.plus(right.stats);
         self.absorb_clock(&right);
-        let old_service_time = right.service_time();
-        let service_time = self.service_time();
+        let old_service_time = right.time_excluding_outages();
+        let service_time = self.time_excluding_outages();
         self.sessions.absorb(self.shard.id, right.sessions, right.packed_sessions, service_time, batch)?;
-        self.replays.absorb(self.shard.id, right.packed_replays, (old_service_time, service_time), batch)?;
+        self.replays.absorb(self.shard.id, right.packed_txn_results, (old_service_time, service_time), batch)?;
         for (key, bytes) in frozen.rows {
             let mut row = Row::decode(&bytes)?;
             probe!(SplitsAndMerges, row.lock.is_some(), "a merge carries a hold");

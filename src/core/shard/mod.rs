@@ -42,8 +42,8 @@ mod wait_time;
 mod write;
 
 pub(crate) use boundary::valid_split_key;
-pub use command::{Command, ProposalContext, Reply, Transacted};
-pub use corruption::{rebuild_with_header, row_header_bytes, version_of_corrupt_value};
+pub use command::{Command, ProposalContext, Reply, TxnCommandResult};
+pub use corruption::{rebuild_row_with_header, row_header_bytes, version_of_corrupt_value};
 pub(crate) use guard::{CurrentValue, EXPIRY_GRACE_MILLIS, GuardedRow, LinearizableReadBounds, PinnedValue};
 pub use guard::{NotOwned, ShardView};
 pub(crate) use header::RowHeader;

@@ -44,13 +44,13 @@ pub(super) struct ClockState {
     pub outage_millis: u64,
     /// The highest value so far of [`WallTime::earliest`] minus the shard time. It never decreases: if the wall clocks
     /// fall behind and are corrected while the shard is down, that jump must not count as downtime.
-    pub earliest_offset: Option<i64>,
+    pub wall_clock_offset_lower_bound: Option<i64>,
     /// The last value of [`WallTime::latest`] minus the shard time, or `None` if the leader had no readings from a
     /// majority of the clocks.
-    pub latest_offset: Option<i64>,
+    pub latest_wall_clock_offset: Option<i64>,
     /// Unix time minus shard time, from when the voters' wall clocks last agreed. While they disagree, this value is
     /// only clamped to the range between them, since either end of that range may come from a wrong clock.
-    pub agreed_offset: Option<i64>,
+    pub agreed_wall_clock_offset: Option<i64>,
 }
 
 pub(super) fn offset(unix_millis: u64, time: u64) -> i64 {

@@ -20,8 +20,8 @@ impl KvMachine {
 
     /// Returns whether an administrator created the boundary at the shard's start key. Automatic merges never remove
     /// such a boundary.
-    pub fn is_pinned(&self) -> bool {
-        self.range_state.as_ref().is_some_and(|state| state.is_pinned)
+    pub fn is_start_key_pinned(&self) -> bool {
+        self.range_state.as_ref().is_some_and(|state| state.is_start_boundary_pinned)
     }
 
     /// Returns whether the shard has range tombstones whose rows are not physically removed yet.
@@ -36,7 +36,7 @@ impl KvMachine {
 
     /// Returns this machine with its start key pinned, as a boundary that an administrator created.
     pub(crate) fn with_pinned_boundary(mut self) -> KvMachine {
-        self.range_state_mut().is_pinned = true;
+        self.range_state_mut().is_start_boundary_pinned = true;
         self
     }
 
@@ -48,7 +48,7 @@ impl KvMachine {
         let old = &source.shard.range;
         let state = source.range_state.as_ref().map(|state| RangeState {
             is_frozen: state.is_frozen && own == old,
-            is_pinned: state.is_pinned && own.start == old.start,
+            is_start_boundary_pinned: state.is_start_boundary_pinned && own.start == old.start,
             right_neighbour: if own.end == old.end { state.right_neighbour } else { ShardId::default() },
             ..state.for_subrange(own)
         });

@@ -13,7 +13,7 @@ pub(super) struct RangeState {
     /// Whether a member may not have applied the last merge yet.
     pub has_unconfirmed_merge: bool,
     /// Whether an administrator created the boundary at the shard's start key.
-    pub is_pinned: bool,
+    pub is_start_boundary_pinned: bool,
     /// The id of the last known right neighbour, or zero if none is known.
     pub right_neighbour: ShardId,
     /// The range tombstones whose rows are not physically removed yet.

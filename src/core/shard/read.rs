@@ -13,7 +13,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{Found, LockOwner, ObservedKey, OpResult, RangeReply, ScanDetail, Span, TimedValue},
+    wire::{FoundValue, LockOwner, ObservedKey, OpResult, RangeReply, ScanDetail, Span, TimedValue},
 };
 
 /// The maximum number of rows searched for further expired keys when a page starts at an expired key, so that one log
@@ -27,7 +27,7 @@ pub(crate) struct Page<T = Bytes> {
     /// The position at which the next page starts, or `None` at the end of the range.
     pub next: Option<Bytes>,
     /// The end key of the shard. Empty for the last shard.
-    pub end: Bytes,
+    pub shard_end_key: Bytes,
 }
 
 /// How a locked key ended a page of a scan.
@@ -51,7 +51,7 @@ pub(crate) enum ReadBlocker {
     /// proceed.
     Expired(Vec<(Bytes, u64)>),
     /// The read requests a remaining TTL, but this follower does not know the leader's shard time.
-    NoLeaderTime,
+    LeaderClockUnknown,
     /// The key is locked, and the read must wait until the lock owner releases it.
     Locked(Box<BlockingLock>),
 }
@@ -68,7 +68,7 @@ pub(crate) fn read_for_txn(
     let mut observed = Vec::with_capacity(keys.len());
     let mut bytes = 0;
     for (key, needs_value) in keys {
-        let Some(machine) = shard.machine_serving(key)? else { break };
+        let Some(machine) = shard.machine_if_serving(key)? else { break };
         let Ok(row) = shard.row(key)? else { break };
         observed.push(row.for_txn_read(
             *needs_value,
@@ -96,13 +96,13 @@ pub(crate) fn export(
     let mut rows = Vec::new();
     let scanned =
         shard.scan(&KeyRange { start: from.to_vec(), end: Vec::new() }, Order::Ascending, bytes_max, |key, row| {
-            if let Some(content) = row.pinned().content {
+            if let Some(content) = row.into_point_in_time_value().PointInTimeValue {
                 content.expiry.into_iter().for_each(|expiry| on_expiry(rows.len(), expiry));
                 rows.push((key.clone(), content.value));
             }
             true
         })?;
-    Ok(scanned.map(|(next, end)| Page { rows, next, end }))
+    Ok(scanned.map(|(next, end)| Page { rows, next, shard_end_key: end }))
 }
 
 /// Reads the first page of `range` in `order`, within the row and byte `limits` and within this shard.
@@ -119,17 +119,17 @@ pub(crate) fn scan(
     (detail, time): (ScanDetail, u64),
     is_verifiable: bool,
 ) -> Result<Result<OpResult, ReadBlocker>, EngineError> {
-    if detail == ScanDetail::Size {
+    if detail == ScanDetail::StoredBytes {
         let size = shard.size(range, limits)?;
         return Ok(size
             .map(|(bytes, next)| OpResult::Counted { keys: bytes, next })
             .map_err(|_| ReadBlocker::NotOwned));
     }
-    let machine = shard.machine_serving(&range.start)?;
+    let machine = shard.machine_if_serving(&range.start)?;
     let convert = |content: VersionedValue| match machine {
-        Some(machine) if detail == ScanDetail::Timed => {
+        Some(machine) if detail == ScanDetail::ValuesWithTtls => {
             let time = time.max(machine.time());
-            let Found { value, millis_left, .. } = content.to_read_result(time, true);
+            let FoundValue { value, millis_left, .. } = content.to_read_result(time, true);
             TimedValue { value, millis_left, stamp: machine.unix_millis_upper_bound(time) }.into_row()
         }
         _ => content.value,
@@ -138,19 +138,19 @@ pub(crate) fn scan(
     let revision = machine.map(|machine| machine.revision);
     Ok(page.map(|(page, lock)| {
         planted!(EndAtEmptyPage if page.rows.is_empty(), let page = {
-            Page { next: page.next.filter(|next| *next != page.end), ..page }
+            Page { next: page.next.filter(|next| *next != page.shard_end_key), ..page }
         });
-        let Page { rows, next, end } = page;
+        let Page { rows, next, shard_end_key: end } = page;
         if order == Order::Descending && range.extends_past(&end) {
-            return OpResult::Range(RangeReply::Next(end));
+            return OpResult::Range(RangeReply::ContinueAt(end));
         }
         match detail {
-            ScanDetail::Values | ScanDetail::Keys | ScanDetail::Timed if is_verifiable => {
+            ScanDetail::Values | ScanDetail::Keys | ScanDetail::ValuesWithTtls if is_verifiable => {
                 let revision = revision.filter(|_| lock != Some(LockStop::ReadPastLock));
-                OpResult::Range(RangeReply::Part { rows, next, revision, ends_at_lock: lock.is_some() })
+                OpResult::Range(RangeReply::ScanPageWithRevision { rows, next, revision, ends_at_lock: lock.is_some() })
             }
-            ScanDetail::Values | ScanDetail::Keys | ScanDetail::Timed => OpResult::Rows { rows, next },
-            ScanDetail::Count | ScanDetail::Size => OpResult::Counted { keys: rows.len() as u64, next },
+            ScanDetail::Values | ScanDetail::Keys | ScanDetail::ValuesWithTtls => OpResult::Rows { rows, next },
+            ScanDetail::Count | ScanDetail::StoredBytes => OpResult::Counted { keys: rows.len() as u64, next },
         }
     }))
 }
@@ -164,7 +164,7 @@ pub(crate) fn list_for_watch(
     since: LinearizableReadBounds,
     time: u64,
 ) -> Result<Result<RangeReply, ReadBlocker>, EngineError> {
-    let Some(machine) = shard.machine_serving(&range.start)? else { return Ok(Err(ReadBlocker::NotOwned)) };
+    let Some(machine) = shard.machine_if_serving(&range.start)? else { return Ok(Err(ReadBlocker::NotOwned)) };
     let revision = machine.revision;
     planted!(WatchListingReportsLaterRevision, let revision = revision + 1);
     let listed = |rows, next: Option<Bytes>| RangeReply::Listed {
@@ -190,7 +190,7 @@ pub(crate) fn is_span_unchanged(
     span: &Span,
     has_no_changes: impl FnOnce() -> bool,
 ) -> Result<Result<bool, ReadBlocker>, EngineError> {
-    let Some(machine) = shard.machine_serving(&span.range.start)? else { return Ok(Err(ReadBlocker::NotOwned)) };
+    let Some(machine) = shard.machine_if_serving(&span.range.start)? else { return Ok(Err(ReadBlocker::NotOwned)) };
     if !machine.shard().range.covers(&span.range) {
         probe!(Reads, "a split divides a part of a scan before its check");
         return Ok(Ok(false));
@@ -234,10 +234,10 @@ fn current_page<T>(
         }
         let is_first = || order.begins_with(range, key);
         let content = match row
-            .current(LinearizableReadBounds { waited_for: since.waited_for.filter(|_| is_first()), ..since })
+            .current(LinearizableReadBounds { waited_for_txn: since.waited_for_txn.filter(|_| is_first()), ..since })
         {
-            CurrentValue::Free(content) => content,
-            CurrentValue::BeforeLock(content) => {
+            CurrentValue::NotLocked(content) => content,
+            CurrentValue::ValueBeforeLock(content) => {
                 key_past_lock = Some(key.clone());
                 lock = Some(LockStop::ReadPastLock);
                 content
@@ -267,7 +267,7 @@ fn current_page<T>(
         // atomic read of the whole range, although it combines that old value with later deletions of other keys.
         None => {
             let next = next.or_else(|| key_past_lock.map(|key| position_after_only_row(key, range, order)));
-            Ok((Page { rows, next, end }, lock))
+            Ok((Page { rows, next, shard_end_key: end }, lock))
         }
     })
 }

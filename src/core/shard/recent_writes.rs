@@ -31,12 +31,12 @@ struct Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BucketSelector {
     Hash,
-    Name,
+    IdempotencyKey,
 }
 
 impl BucketSelector {
     pub fn for_id(id: WriteId) -> BucketSelector {
-        if id.has_name() { BucketSelector::Name } else { BucketSelector::Hash }
+        if id.has_idempotency_key_hash() { BucketSelector::IdempotencyKey } else { BucketSelector::Hash }
     }
 }
 
@@ -44,10 +44,10 @@ impl Entry {
     /// If this entry records that the key has stored write ids in [overflow rows](super::buckets), returns how those
     /// rows are selected. For rows selected by idempotency key, such an entry is a copy of the last id stored there. It
     /// is recognised by its `may_spill` flag, which is cleared in all other stored ids.
-    fn spill_marker(&self) -> Option<BucketSelector> {
+    fn overflow_bucket_selector(&self) -> Option<BucketSelector> {
         match self.write {
-            RecentWrite::Spill => Some(BucketSelector::Hash),
-            RecentWrite::Id(id, _) if id.has_name() && id.may_spill() => Some(BucketSelector::Name),
+            RecentWrite::OverflowedToBucket => Some(BucketSelector::Hash),
+            RecentWrite::Id(id, _) if id.has_idempotency_key_hash() && id.may_use_overflow_bucket() => Some(BucketSelector::IdempotencyKey),
             RecentWrite::Id(..) => None,
         }
     }
@@ -106,23 +106,23 @@ impl RecentWrites {
     /// ids, or `None` if they hold none at `time`.
     pub(super) fn spill_millis_left(&self, selector: BucketSelector, time: u64) -> Option<u64> {
         self.unexpired(time)
-            .rfind(|entry| entry.spill_marker() == Some(selector))
+            .rfind(|entry| entry.overflow_bucket_selector() == Some(selector))
             .map(|marker| marker.expires_at - time + 1)
     }
 
     /// Returns whether the key may have write ids in buckets (overflow rows), besides those in its own row.
-    pub fn has_spilled(&self) -> bool {
-        self.0.iter().any(|entry| entry.spill_marker().is_some())
+    pub fn has_overflow_buckets(&self) -> bool {
+        self.0.iter().any(|entry| entry.overflow_bucket_selector().is_some())
     }
 
     /// Records that the write `id` was stored in one of the key's buckets (overflow rows) at `time`, so that retries
     /// search there too.
-    pub fn mark_spill(&mut self, id: WriteId, result: ConditionResult, time: u64) {
+    pub fn mark_stored_in_overflow_row(&mut self, id: WriteId, result: ConditionResult, time: u64) {
         let selector = BucketSelector::for_id(id);
-        self.0.retain(|entry| entry.spill_marker() != Some(selector));
+        self.0.retain(|entry| entry.overflow_bucket_selector() != Some(selector));
         let marker = match selector {
-            BucketSelector::Hash => RecentWrite::Spill,
-            BucketSelector::Name => RecentWrite::Id(id.spilling(true), result),
+            BucketSelector::Hash => RecentWrite::OverflowedToBucket,
+            BucketSelector::IdempotencyKey => RecentWrite::Id(id.with_overflow_allowed(true), result),
         };
         self.push(marker, time);
     }
@@ -133,7 +133,7 @@ impl RecentWrites {
 
     /// Records the id and result of a write that is applied at `time`.
     pub fn add(&mut self, id: WriteId, result: ConditionResult, time: u64) {
-        self.push(RecentWrite::Id(id.spilling(false), result), time);
+        self.push(RecentWrite::Id(id.with_overflow_allowed(false), result), time);
     }
 
     fn push(&mut self, write: RecentWrite, time: u64) {
@@ -149,8 +149,8 @@ mod tests {
     #[test]
     fn write_id_is_kept_for_ten_minutes_and_never_evicted() {
         let mut writes = RecentWrites::default();
-        let id = |number: usize| Write::plain("key".into(), Edit::Remove).once(&number.to_be_bytes()).id.unwrap();
-        let result = |version| ConditionResult { is_done: true, version: Some(version) };
+        let id = |number: usize| Write::plain("key".into(), Edit::Remove).with_deduplication_id(&number.to_be_bytes()).id.unwrap();
+        let result = |version| ConditionResult { is_applied: true, version: Some(version) };
         (0..WRITES_MAX).for_each(|number| writes.add(id(number), result(number as u64), number as u64));
         assert_eq!(writes.millis_until_room(300), Some(RETENTION_MILLIS - 299));
         assert_eq!(writes.find(id(7), 0), Some((id(7), result(7))));

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::threshold::{Threshold, threshold};
 
 /// The maximum number of removals that a replica tracks.
-const REMOVALS_MAX: Threshold<usize> = threshold!("remembered-removals", 256);
+const TRACKED_KEY_REMOVALS_MAX: Threshold<usize> = threshold!("remembered-removals", 256);
 
 /// The most recent key removals in a shard, with their revisions.
 #[derive(Clone, Debug, Default)]
@@ -34,12 +34,12 @@ impl Eq for RecentRemovals {}
 
 impl RecentRemovals {
     /// Creates an empty record, in which removals up to `revision` are unknown.
-    pub fn since(revision: u64) -> RecentRemovals {
+    pub fn tracking_after_revision(revision: u64) -> RecentRemovals {
         RecentRemovals { entries: VecDeque::new(), untracked_up_to: revision }
     }
 
     pub fn add(&mut self, key: &[u8], revision: u64) {
-        if self.entries.len() == REMOVALS_MAX.get()
+        if self.entries.len() == TRACKED_KEY_REMOVALS_MAX.get()
             && let Some((_, oldest)) = self.entries.pop_front()
         {
             self.untracked_up_to = self.untracked_up_to.max(oldest);
@@ -70,10 +70,10 @@ mod tests {
 
     #[test]
     fn last_removal_revision_rises_only_when_entries_are_evicted() {
-        let mut removals = RecentRemovals::since(7);
+        let mut removals = RecentRemovals::tracking_after_revision(7);
         removals.add(b"gone", 8);
         assert_eq!((removals.last_removal_revision(b"gone"), removals.last_removal_revision(b"other")), (8, 7));
-        (0..=REMOVALS_MAX.get() as u64).for_each(|number| removals.add(&number.to_be_bytes(), 9 + number));
+        (0..=TRACKED_KEY_REMOVALS_MAX.get() as u64).for_each(|number| removals.add(&number.to_be_bytes(), 9 + number));
         assert_eq!((removals.last_removal_revision(b"gone"), removals.last_removal_revision(b"other")), (9, 9));
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::ShardId,
-    wire::{Replay, WriteId, decode, encode},
+    wire::{StoredTxnResults, WriteId, decode, encode},
 };
 
 /// How long a transaction's results are retained for retries, in milliseconds, excluding outages. A key retains a write
@@ -24,7 +24,7 @@ const RETENTION_MILLIS: u64 = 10 * 60_000;
 const PRUNE_INTERVAL_MILLIS: u64 = 60_000;
 /// The maximum bytes of transaction results that a shard keeps for retries. A merge sends them in one message with the
 /// shard's sessions and rows, and that message must fit into a network frame.
-const BYTES_MAX: Threshold<u64> = threshold!("replay-bytes", 512 << 10);
+const STORED_RESULTS_BYTES_MAX: Threshold<u64> = threshold!("replay-bytes", 512 << 10);
 
 /// The key prefix of stored results in [`Table::Meta`], followed by the shard id and the [`ReplayKey`].
 const PREFIX: &[u8] = b"replay/";
@@ -55,13 +55,13 @@ fn bounds(shard: ShardId, first: &ReplayKey, last: &ReplayKey) -> [Vec<u8>; 2] {
 
 /// The results of one transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
+struct StoredTxnResults {
     /// The shard's service time (its clock minus outages) when the transaction committed.
     time: u64,
-    replay: Replay,
+    replay: StoredTxnResults,
 }
 
-impl Entry {
+impl StoredTxnResults {
     /// Returns the approximate size in bytes, including the entry's key and time.
     fn bytes(&self) -> u64 {
         self.replay.bytes() as u64 + 40
@@ -78,7 +78,7 @@ impl Entry {
 
 /// All stored transaction results of a shard in one in-memory table, for pruning, splits, merges and raft snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ReplayTable(BTreeMap<ReplayKey, Entry>);
+pub(super) struct ReplayTable(BTreeMap<ReplayKey, StoredTxnResults>);
 
 impl ReplayTable {
     pub fn is_empty(&self) -> bool {
@@ -113,13 +113,13 @@ pub(super) struct ReplaySummary {
 }
 
 impl ReplaySummary {
-    pub fn is_used(&self) -> bool {
+    pub fn has_ever_stored_results(&self) -> bool {
         *self != ReplaySummary::default()
     }
 
     /// Returns the stored results of transaction `id`, which the shard has recorded as executed. `None` if they are not
     /// retained.
-    pub fn find(&self, shard: ShardId, id: WriteId, time: u64, batch: &Batch) -> Result<Option<Replay>, EngineError> {
+    pub fn find(&self, shard: ShardId, id: WriteId, time: u64, batch: &Batch) -> Result<Option<StoredTxnResults>, EngineError> {
         if self.bytes == 0 {
             return Ok(None);
         }
@@ -153,12 +153,12 @@ impl ReplaySummary {
         &mut self,
         shard: ShardId,
         id: WriteId,
-        replay: Replay,
+        replay: StoredTxnResults,
         time: u64,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        self.put(shard, &replay_key(id.bytes(), user_of(id)), Some(Entry { time, replay }), batch)?;
-        if self.bytes > BYTES_MAX.get() || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
+        self.put(shard, &replay_key(id.bytes(), user_of(id)), Some(StoredTxnResults { time, replay }), batch)?;
+        if self.bytes > STORED_RESULTS_BYTES_MAX.get() || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
             self.prune(shard, time, batch)?;
         }
         Ok(())
@@ -179,7 +179,7 @@ impl ReplaySummary {
         probe!(Retries, "a merge carries the results of transactions");
         let own = self.load(shard, batch)?;
         for (entry_key, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
-            let entry = Entry { time: entry.time.saturating_add(time).saturating_sub(from), ..entry };
+            let entry = StoredTxnResults { time: entry.time.saturating_add(time).saturating_sub(from), ..entry };
             // Keep the newer entry: a split copies results to both halves, and one of them may have reused the id
             // since.
             if own.0.get(&entry_key).is_none_or(|own| own.time < entry.time) {
@@ -192,13 +192,13 @@ impl ReplaySummary {
     /// Returns whether the size and checksum in this summary match `table`.
     pub fn matches_table(&self, table: &ReplayTable) -> bool {
         let hash = table.0.iter().map(|(entry_key, entry)| entry.hash(entry_key)).fold(0, u64::wrapping_add);
-        hash == self.hash && table.0.values().map(Entry::bytes).sum::<u64>() == self.bytes
+        hash == self.hash && table.0.values().map(StoredTxnResults::bytes).sum::<u64>() == self.bytes
     }
 
     /// Reads all of the shard's stored results, and verifies them against this summary.
     pub fn load(&self, shard: ShardId, batch: &Batch) -> Result<ReplayTable, EngineError> {
         let mut table = ReplayTable::default();
-        if self.is_used() {
+        if self.has_ever_stored_results() {
             table = ReplayTable::read(shard, &[0; 24], &[u8::MAX; 24], batch)?;
         }
         self.check(shard, &table)?;
@@ -227,12 +227,12 @@ impl ReplaySummary {
     /// Drops expired results. If the table is over budget, also evicts down to three quarters of it, which amortizes
     /// pruning over many transactions.
     fn prune(&mut self, shard: ShardId, time: u64, batch: &mut Batch) -> Result<(), EngineError> {
-        let bytes_kept = if self.bytes > BYTES_MAX.get() { BYTES_MAX.get() / 4 * 3 } else { self.bytes };
+        let bytes_kept = if self.bytes > STORED_RESULTS_BYTES_MAX.get() { STORED_RESULTS_BYTES_MAX.get() / 4 * 3 } else { self.bytes };
         probe!(Retries, bytes_kept < self.bytes, "a shard drops results to stay within its budget");
         let mut entries = Vec::from_iter(self.load(shard, batch)?.0);
         // Evict by size times age, so that a few long results do not displace short ones, such as counters or fencing
         // tokens.
-        let cost = |entry: &Entry| entry.bytes().saturating_mul(time.saturating_sub(entry.time) + 1);
+        let cost = |entry: &StoredTxnResults| entry.bytes().saturating_mul(time.saturating_sub(entry.time) + 1);
         entries.sort_by_key(|(_, entry)| Reverse((entry.is_expired(time), cost(entry))));
         for (entry_key, entry) in entries {
             if entry.is_expired(time) || self.bytes > bytes_kept {
@@ -240,7 +240,7 @@ impl ReplaySummary {
             }
         }
         self.pruned_at = time;
-        assert!(self.bytes <= BYTES_MAX.get(), "transaction results still take {} bytes after pruning", self.bytes);
+        assert!(self.bytes <= STORED_RESULTS_BYTES_MAX.get(), "transaction results still take {} bytes after pruning", self.bytes);
         Ok(())
     }
 
@@ -248,16 +248,16 @@ impl ReplaySummary {
         &mut self,
         shard: ShardId,
         entry_key: &ReplayKey,
-        new: Option<Entry>,
+        new: Option<StoredTxnResults>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let key = key(shard, entry_key);
-        let old: Option<Entry> = batch.get(Table::Meta, &key)?.map(|row| decode(&row)).transpose()?;
+        let old: Option<StoredTxnResults> = batch.get(Table::Meta, &key)?.map(|row| decode(&row)).transpose()?;
         if old == new {
             return Ok(());
         }
         let size_and_hash =
-            |entry: &Option<Entry>| entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.hash(entry_key)));
+            |entry: &Option<StoredTxnResults>| entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.hash(entry_key)));
         let ((old_bytes, old_hash), (new_bytes, new_hash)) = (size_and_hash(&old), size_and_hash(&new));
         self.bytes = self.bytes + new_bytes - old_bytes;
         self.hash = self.hash.wrapping_add(new_hash).wrapping_sub(old_hash);
@@ -289,15 +289,15 @@ mod tests {
     use crate::{
         engine::Engine,
         env::MemoryDisk,
-        wire::{Found, Program, ProgramResult, Sequence, StepResult},
+        wire::{FoundValue, Program, ProgramResult, Sequence, StepResult},
     };
 
     const SHARD: ShardId = ShardId(1);
 
-    fn replay(bytes: usize) -> Replay {
-        let found = Found { value: vec![0; bytes].into(), version: 1, millis_left: None };
+    fn replay(bytes: usize) -> StoredTxnResults {
+        let found = FoundValue { value: vec![0; bytes].into(), version: 1, millis_left: None };
         let ran = ProgramResult { conditions_held: true, results: Some(vec![StepResult::Found(Some(found))]) };
-        Replay::new(&Program::default(), &ran).unwrap()
+        StoredTxnResults::new(&Program::default(), &ran).unwrap()
     }
 
     fn engine() -> Engine {
@@ -313,7 +313,7 @@ mod tests {
         replays.record(SHARD, id(0), replay(1), 1, batch).unwrap();
         for time in 1..1000 {
             replays.record(SHARD, id(time), replay(16_000), time, batch).unwrap();
-            assert!(replays.bytes <= BYTES_MAX.get());
+            assert!(replays.bytes <= STORED_RESULTS_BYTES_MAX.get());
         }
         let find = |number, time| replays.find(SHARD, id(number), time, batch).unwrap();
         assert_eq!([0, 1, 999].map(|number| find(number, 1000)), [Some(replay(1)), None, Some(replay(16_000))]);

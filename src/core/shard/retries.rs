@@ -11,7 +11,7 @@ use crate::{
     planted,
     probe::probe,
     types::ShardId,
-    wire::{ConditionResult, Replay, WriteId},
+    wire::{ConditionResult, StoredTxnResults, WriteId},
 };
 
 impl KvMachine {
@@ -31,8 +31,8 @@ impl KvMachine {
     }
 
     /// Returns the stored results of a transaction whose `id` was found by [`Self::find_earlier_attempt`].
-    pub(super) fn find_earlier_results(&self, id: WriteId, batch: &Batch) -> Result<Option<Replay>, EngineError> {
-        let replay = self.replays.find(self.shard.id, id, self.service_time(), batch)?;
+    pub(super) fn find_earlier_results(&self, id: WriteId, batch: &Batch) -> Result<Option<StoredTxnResults>, EngineError> {
+        let replay = self.replays.find(self.shard.id, id, self.time_excluding_outages(), batch)?;
         probe!(Retries, replay.is_some(), "the retry of a transaction gets its results");
         Ok(replay)
     }
@@ -43,24 +43,24 @@ impl KvMachine {
         &mut self,
         id: WriteId,
         result: ConditionResult,
-        replay: Option<Replay>,
+        replay: Option<StoredTxnResults>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let shard = self.shard.id;
         let mut acknowledged = None;
         if let Some(sequence) = id.sequence() {
-            acknowledged = self.sessions.record(shard, sequence, (id.bytes(), result), self.service_time(), batch)?;
+            acknowledged = self.sessions.record(shard, sequence, (id.bytes(), result), self.time_excluding_outages(), batch)?;
         }
         planted!(ForgetResults, let replay = None);
         if let Some(hash) = acknowledged {
             self.replays.remove_acknowledged(shard, hash, id, batch)?;
         }
-        replay.map_or(Ok(()), |replay| self.replays.record(shard, id, replay, self.service_time(), batch))
+        replay.map_or(Ok(()), |replay| self.replays.record(shard, id, replay, self.time_excluding_outages(), batch))
     }
 
     /// Returns whether a client session has ever written to this shard, or a transaction has stored its results in it.
     pub(crate) fn has_sessions(&self) -> bool {
-        self.sessions.is_used() || self.replays.is_used()
+        self.sessions.has_session_writes() || self.replays.has_ever_stored_results()
     }
 
     /// Returns this machine with its sessions and transaction results embedded, for transfer in a raft snapshot or a
@@ -70,13 +70,13 @@ impl KvMachine {
         let batch = &Batch::new(view.clone());
         let packed_sessions = self.sessions.load(shard, batch)?;
         let packed_replays = self.replays.load(shard, batch)?;
-        Ok(KvMachine { packed_sessions, packed_replays, ..self })
+        Ok(KvMachine { packed_sessions, packed_txn_results: packed_replays, ..self })
     }
 
     /// Moves the sessions and transaction results that arrived with a raft snapshot or a split into their own rows.
     pub(crate) fn unpack_sessions(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         self.sessions.install(self.shard.id, std::mem::take(&mut self.packed_sessions), batch)?;
-        self.replays.install(self.shard.id, std::mem::take(&mut self.packed_replays), batch)
+        self.replays.install(self.shard.id, std::mem::take(&mut self.packed_txn_results), batch)
     }
 
     /// Returns this machine, which replaces `source` after a quorum loss, with all client sessions of `source` expired.

@@ -8,7 +8,7 @@ use super::recent_writes::RecentWrites;
 use crate::{
     engine::EngineError,
     planted,
-    wire::{CodecError, Found, LockOwner, Settlements, Value, encoded_bytes},
+    wire::{CodecError, FoundValue, LockOwner, Settlements, Value, encoded_bytes},
 };
 
 /// The header kind that contains only the version.
@@ -63,9 +63,9 @@ pub struct VersionedValue {
 impl VersionedValue {
     /// Converts this content into a read result, with the remaining TTL at shard time `time`. The value is empty unless
     /// `needs_value` is set.
-    pub(crate) fn to_read_result(&self, time: u64, needs_value: bool) -> Found {
+    pub(crate) fn to_read_result(&self, time: u64, needs_value: bool) -> FoundValue {
         let value = if needs_value { self.value.clone() } else { Bytes::new() };
-        Found {
+        FoundValue {
             value,
             version: self.version,
             millis_left: self.expiry.map(|expiry| expiry.saturating_sub(time).max(1)),
@@ -83,7 +83,7 @@ impl Row {
     }
 
     /// Returns the transaction that has locked the key for writing, and the version that it has reserved.
-    pub(crate) fn writer(&self) -> Option<(&LockOwner, u64)> {
+    pub(crate) fn write_lock(&self) -> Option<(&LockOwner, u64)> {
         self.lock.as_ref().and_then(|lock| Some((&lock.owner, lock.reserved_version?)))
     }
 
@@ -212,8 +212,8 @@ mod tests {
     #[test]
     fn rows_round_trip_with_any_value() {
         let mut writes = RecentWrites::default();
-        let id = Write::plain("key".into(), Edit::Remove).once(b"id").id.unwrap();
-        writes.add(id, ConditionResult { is_done: true, version: None }, 5);
+        let id = Write::plain("key".into(), Edit::Remove).with_deduplication_id(b"id").id.unwrap();
+        writes.add(id, ConditionResult { is_applied: true, version: None }, 5);
         for (version, value) in [(0, &b""[..]), (127, b"\0"), (128, b"\x01value"), (u64::MAX, b"\xff")] {
             for expiry in [None, Some(0), Some(300), Some(u64::MAX)] {
                 let plain = row(version, expiry, value);

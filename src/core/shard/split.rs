@@ -63,23 +63,23 @@ impl KvMachine {
             revision: self.revision,
             time: self.time,
             clock: self.clock,
-            txn_fence: self.txn_fence,
+            fenced_txn_number_max: self.fenced_txn_number_max,
             // A session does not record which key it last wrote, so both halves keep all sessions.
             sessions: self.sessions,
             packed_sessions,
             replays: self.replays,
-            packed_replays,
+            packed_txn_results: packed_replays,
             ..KvMachine::new(self.right_half_descriptor(&key, shard, replicas), self.stats.minus(left))
         }
         .reset_recent_history();
         planted!(LoseRevision, right = KvMachine { revision: 0, ..right }.reset_recent_history());
-        planted!(SplitForgetsAbortedTxns, right.txn_fence = 0);
+        planted!(SplitForgetsAbortedTxns, right.fenced_txn_number_max = 0);
         self.stats = left;
         self.shard.range.end = key.to_vec();
         self.shard.epoch.version += 1;
         if let Some(state) = self.range_state.take() {
             self.range_state = Some(Box::new(RangeState {
-                is_pinned: state.is_pinned,
+                is_start_boundary_pinned: state.is_start_boundary_pinned,
                 right_neighbour: shard,
                 ..state.for_subrange(&self.shard.range)
             }));
@@ -97,7 +97,7 @@ impl KvMachine {
         if epoch_version != self.shard.epoch.version || self.is_frozen() {
             return Reply::StaleEpoch(self.shard.clone());
         }
-        self.range_state_mut().is_pinned = true;
+        self.range_state_mut().is_start_boundary_pinned = true;
         Reply::Done
     }
 

@@ -15,7 +15,7 @@ use serde::Serialize;
 use smallvec::SmallVec;
 
 use super::{
-    KvMachine, ProposalContext, Reply, Row, RowLock, ShardStats, Transacted, VersionedValue,
+    KvMachine, ProposalContext, Reply, Row, RowLock, ShardStats, TxnCommandResult, VersionedValue,
     buckets::{self, Bucket},
     kv::RowSummary,
 };
@@ -26,8 +26,8 @@ use crate::{
     threshold::{Threshold, threshold},
     types::ChangeCause,
     wire::{
-        Change, ConditionResult, Effect, Found, LockOwner, LockRequest, ObservedKey, Program, ProgramResult, Replay,
-        RetryRecord, Settlements, Slot, Ttl, TxnId, TxnOp, TxnReply, WriteId, encoded_bytes,
+        Change, ConditionResult, Effect, FoundValue, LockOwner, LockRequest, ObservedKey, Program, ProgramResult, StoredTxnResults,
+        RetryRecord, Settlements, KeyEvaluationState, Ttl, TxnId, TxnOp, TxnReply, WriteId, encoded_bytes,
     },
 };
 
@@ -80,7 +80,7 @@ impl KvMachine {
             probe!(Transactions, "a command of a transaction is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        if self.entry_copied_bytes >= READ_BYTES_PER_COMMAND_MAX.get() {
+        if self.txn_bytes_read_in_entry >= READ_BYTES_PER_COMMAND_MAX.get() {
             return Ok(Reply::EntryBudgetExceeded);
         }
         self.advance_time(proposal.time);
@@ -93,7 +93,7 @@ impl KvMachine {
             expiries: Vec::new(),
         };
         let outcome = match op {
-            TxnOp::Run(program, id) => applier.run(&program, id, &[], proposal.value_bytes_max)?,
+            TxnOp::Run(program, id) => applier.run_program(&program, id, &[], proposal.value_bytes_max)?,
             TxnOp::RunSteps(program) => applier.run_steps(program, proposal.value_bytes_max)?,
             TxnOp::Commit(owner, program, locked) => {
                 applier.commit(owner, &program, &locked, proposal.value_bytes_max)?
@@ -101,23 +101,23 @@ impl KvMachine {
             TxnOp::Lock(request) => applier.lock(request)?,
             TxnOp::Decide(owner, settlements) => Ok(applier.decide(owner, settlements)?),
             TxnOp::Settle(id, settlements) => {
-                Ok(TxnReply::Settled(applier.settle(&settlements, |effect| (id, effect.as_ref()))?))
+                Ok(TxnReply::KeysSettled(applier.settle(&settlements, |effect| (id, effect.as_ref()))?))
             }
             TxnOp::SettleMany(keys) => {
-                Ok(TxnReply::Settled(applier.settle(&keys, |(id, effect)| (*id, effect.as_ref()))?))
+                Ok(TxnReply::KeysSettled(applier.settle(&keys, |(id, effect)| (*id, effect.as_ref()))?))
             }
             TxnOp::Resolve(owner) => Ok(applier.resolve(owner)?),
-            TxnOp::Inquire(owner, revision) => Ok(applier.inquire(owner, revision)?),
-            TxnOp::Forget(primaries) => Ok(TxnReply::Settled(applier.settle(&primaries, |id| (*id, None))?)),
+            TxnOp::QueryOutcomeOrAbort(owner, revision) => Ok(applier.resolve_txn_outcome(owner, revision)?),
+            TxnOp::RemovePrimaryLocks(primaries) => Ok(TxnReply::KeysSettled(applier.settle(&primaries, |id| (*id, None))?)),
             TxnOp::Read(_) | TxnOp::ReadWithTime(_) => {
                 Err(Reply::Invalid("a read cannot be applied as a raft command".into()))
             }
         };
         let TxnApplier { released_keys, expiries, bytes_read, .. } = applier;
-        self.entry_copied_bytes += bytes_read;
+        self.txn_bytes_read_in_entry += bytes_read;
         Ok(outcome.map_or_else(
             |reply| reply,
-            |response| Reply::Transacted(Box::new(Transacted { response, released_keys, expiries })),
+            |response| Reply::Transacted(Box::new(TxnCommandResult { TxnCommandResult: response, released_keys, expiries })),
         ))
     }
 }
@@ -152,13 +152,13 @@ impl TxnApplier<'_> {
         }
     }
 
-    fn read_result(&self, loaded: &LoadedRow, needs_value: bool) -> Option<Found> {
+    fn read_result(&self, loaded: &LoadedRow, needs_value: bool) -> Option<FoundValue> {
         loaded.row.content.as_ref().map(|content| content.to_read_result(self.machine.time, needs_value))
     }
 
     /// Evaluates a transaction's conditions and steps (its program) and applies its writes, except to the keys in
     /// `locked`, which the transaction has already locked and read.
-    fn run(
+    fn run_program(
         &mut self,
         program: &Program,
         id: Option<WriteId>,
@@ -198,14 +198,14 @@ impl TxnApplier<'_> {
                 Ok(Some((id, result))) => {
                     let results =
                         self.machine.find_earlier_results(id, self.batch)?.and_then(|replay| replay.results(program));
-                    return Ok(Ok(TxnReply::Evaluated(ProgramResult { conditions_held: result.is_done, results })));
+                    return Ok(Ok(TxnReply::Evaluated(ProgramResult { conditions_held: result.is_applied, results })));
                 }
                 Err(rejection) => return Ok(Err(rejection)),
             }
         }
         rows.iter_mut().for_each(|loaded| self.remove_if_expired(loaded));
         let version = self.machine.revision + 1;
-        let slots = rows.iter().zip(&keys).map(|(loaded, &(key, key_use))| Slot {
+        let slots = rows.iter().zip(&keys).map(|(loaded, &(key, key_use))| KeyEvaluationState {
             key: key.clone(),
             found: self.read_result(loaded, key_use.needs_value),
             next_version: version,
@@ -220,28 +220,28 @@ impl TxnApplier<'_> {
         };
         self.machine.revision = version;
         if let Some((id, _)) = id {
-            let replay = if keeps_results { Replay::new(program, &evaluated) } else { None };
+            let replay = if keeps_results { StoredTxnResults::new(program, &evaluated) } else { None };
             self.machine.record_attempt(
                 id,
-                ConditionResult { is_done: evaluated.conditions_held, version: None },
+                ConditionResult { is_applied: evaluated.conditions_held, version: None },
                 replay,
                 self.batch,
             )?;
         }
         let own_slots = slots.drain(before.len()..before.len() + rows.len());
-        let bytes_after = program.bytes_after(evaluated.conditions_held, &keys);
+        let bytes_after = program.encoded_bytes_after_writes(evaluated.conditions_held, &keys);
         let locked_bytes = locked.iter().map(encoded_bytes).sum::<usize>();
-        for ((loaded, later_bytes), Slot { change, .. }) in rows.iter_mut().zip(bytes_after).zip(own_slots) {
+        for ((loaded, later_bytes), KeyEvaluationState { change, .. }) in rows.iter_mut().zip(bytes_after).zip(own_slots) {
             let own_id = id.filter(|(_, id_key)| *id_key == loaded.key).map(|(id, _)| id);
             if change.is_some() || own_id.is_some_and(WriteId::is_stored_in_key_row) {
                 let retry_record =
-                    own_id.map_or(RetryRecord::Nothing, |id| RetryRecord::Branch(id, evaluated.conditions_held));
-                self.batch.set_source_part(later_bytes + locked_bytes + self.remaining_step_bytes);
-                self.write(loaded, Some(Effect { version, change, retry_record }))?;
+                    own_id.map_or(RetryRecord::Nothing, |id| RetryRecord::ConditionOutcome(id, evaluated.conditions_held));
+                self.batch.set_source_command_part(later_bytes + locked_bytes + self.remaining_step_bytes);
+                self.write(loaded, Some(Effect { reserved_version: version, change, retry_record }))?;
             }
         }
         let settlement =
-            |Slot { key, next_version, change, .. }| (key, change.map(|change| Effect::of(next_version, change)));
+            |KeyEvaluationState { key, next_version, change, .. }| (key, change.map(|change| Effect::of(next_version, change)));
         Ok(Ok(if locked.is_empty() {
             TxnReply::Evaluated(evaluated)
         } else {
@@ -253,7 +253,7 @@ impl TxnApplier<'_> {
     fn run_steps(&mut self, program: Program, value_bytes_max: u64) -> Result<Result<TxnReply, Reply>, EngineError> {
         let Program { conditions, then: steps, .. } = program;
         if !conditions.is_empty() {
-            let tested = self.run(&Program { conditions, ..Program::default() }, None, &[], value_bytes_max)?;
+            let tested = self.run_program(&Program { conditions, ..Program::default() }, None, &[], value_bytes_max)?;
             if !matches!(tested, Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, .. }))) {
                 return Ok(tested);
             }
@@ -262,7 +262,7 @@ impl TxnApplier<'_> {
         self.remaining_step_bytes = steps.iter().map(encoded_bytes).sum();
         for step in steps {
             self.remaining_step_bytes -= encoded_bytes(&step);
-            match self.run(&Program { then: vec![step], ..Program::default() }, None, &[], value_bytes_max)? {
+            match self.run_program(&Program { then: vec![step], ..Program::default() }, None, &[], value_bytes_max)? {
                 Ok(TxnReply::Evaluated(evaluated)) => results.extend(evaluated.results.into_iter().flatten()),
                 refused if results.is_empty() => return Ok(refused),
                 _ => break,
@@ -288,9 +288,9 @@ impl TxnApplier<'_> {
             return Ok(Ok(TxnReply::DoesNotFit));
         }
         if self.is_fenced(owner.id) {
-            return Ok(Ok(TxnReply::Fenced(self.machine.txn_fence)));
+            return Ok(Ok(TxnReply::TxnNumberTooLow(self.machine.fenced_txn_number_max)));
         }
-        let outcome = self.run(program, None, locked, value_bytes_max)?;
+        let outcome = self.run_program(program, None, locked, value_bytes_max)?;
         if let Ok(TxnReply::Evaluated(ProgramResult { conditions_held: true, .. })) = outcome {
             self.record_commit(owner.id);
         }
@@ -307,7 +307,7 @@ impl TxnApplier<'_> {
     /// Returns whether the transaction must be denied a primary lock, because another node may have aborted it while
     /// resolving its locks.
     fn is_fenced(&self, id: TxnId) -> bool {
-        let is_fenced = id.number <= self.machine.txn_fence;
+        let is_fenced = id.number <= self.machine.fenced_txn_number_max;
         planted!(RelockAbortedTxn, let is_fenced = false);
         probe!(Transactions, is_fenced, "an anchor is refused by the fence of its shard");
         is_fenced
@@ -315,7 +315,7 @@ impl TxnApplier<'_> {
 
     fn lock(
         &mut self,
-        LockRequest { owner, keys, waits, write_id, .. }: LockRequest,
+        LockRequest { owner, keys, waits_on_conflict: waits, write_id, .. }: LockRequest,
     ) -> Result<Result<TxnReply, Reply>, EngineError> {
         let mut rows = PerKeyVec::with_capacity(keys.len());
         for (key, _) in &keys {
@@ -331,7 +331,7 @@ impl TxnApplier<'_> {
                 }
                 return Ok(Err(locked));
             } else if *key == owner.primary && self.is_fenced(owner.id) {
-                return Ok(Ok(TxnReply::Fenced(self.machine.txn_fence)));
+                return Ok(Ok(TxnReply::TxnNumberTooLow(self.machine.fenced_txn_number_max)));
             }
             let own_id = write_id.iter().find(|(id_key, _)| id_key == key).map(|(_, id)| *id);
             match self.machine.find_earlier_attempt(key, own_id, &loaded.row.writes, self.batch)? {
@@ -340,8 +340,8 @@ impl TxnApplier<'_> {
                     let replayed = self
                         .machine
                         .find_earlier_results(id, self.batch)?
-                        .map(|replay| TxnReply::Replayed(result.is_done, replay));
-                    return Ok(Ok(replayed.unwrap_or(TxnReply::Remembered(result))));
+                        .map(|replay| TxnReply::AlreadyExecutedWithResults(result.is_applied, replay));
+                    return Ok(Ok(replayed.unwrap_or(TxnReply::AlreadyExecuted(result))));
                 }
                 Err(rejection) => return Ok(Err(rejection)),
             }
@@ -365,7 +365,7 @@ impl TxnApplier<'_> {
                 found: self.read_result(loaded, key_use.needs_value),
                 expires_at_ms: loaded.row.unix_expiry(),
                 revision: loaded.row.lock.as_ref().and_then(|lock| lock.reserved_version).unwrap_or(revision),
-                last_removal: self.machine.last_removal_revision(loaded.key),
+                last_removal_revision: self.machine.last_removal_revision(loaded.key),
                 is_in_doubt: false,
                 unix_time: None,
             });
@@ -401,10 +401,10 @@ impl TxnApplier<'_> {
     }
 
     fn record_commit(&mut self, id: TxnId) {
-        self.machine.commits.add(id, self.machine.revision, self.machine.service_time());
+        self.machine.commits.add(id, self.machine.revision, self.machine.time_excluding_outages());
     }
 
-    fn inquire(&mut self, owner: LockOwner, revision: u64) -> Result<TxnReply, EngineError> {
+    fn resolve_txn_outcome(&mut self, owner: LockOwner, revision: u64) -> Result<TxnReply, EngineError> {
         let remembered = self.machine.commits.outcome(owner.id, revision);
         // Abort the transaction unless it has committed, and bar it from taking its primary lock again. Otherwise a
         // commit that is still in flight could contradict the response.
@@ -426,16 +426,16 @@ impl TxnApplier<'_> {
                 return Ok(index);
             }
             later_bytes -= encoded_bytes(listed);
-            self.batch.set_source_part(later_bytes);
+            self.batch.set_source_command_part(later_bytes);
             let ((id, effect), loaded) = (settlement(rest), self.load_row(key, true)?);
             let Some(lock) = loaded.row.lock.as_ref().filter(|lock| lock.owner.id == id) else { continue };
-            let reserved = effect.filter(|effect| lock.reserved_version == Some(effect.version));
+            let reserved = effect.filter(|effect| lock.reserved_version == Some(effect.reserved_version));
             planted!(ApplyWriteOverAnyLockVersion, let reserved = effect);
             if let Some(Effect { retry_record, .. }) = reserved
-                && let Some((id, is_done)) = retry_record.branch()
+                && let Some((id, is_done)) = retry_record.id_and_branch_taken()
             {
                 let replay = retry_record.replay().cloned();
-                self.machine.record_attempt(id, ConditionResult { is_done, version: None }, replay, self.batch)?;
+                self.machine.record_attempt(id, ConditionResult { is_applied: is_done, version: None }, replay, self.batch)?;
             }
             self.release(loaded, reserved)?;
         }
@@ -452,7 +452,7 @@ impl TxnApplier<'_> {
             probe!(Transactions, "a resolver aborts a transaction");
             self.release(primary, None)?;
         }
-        self.machine.txn_fence = self.machine.txn_fence.max(owner.id.number);
+        self.machine.fenced_txn_number_max = self.machine.fenced_txn_number_max.max(owner.id.number);
         Ok(TxnReply::NoPrimaryLock)
     }
 
@@ -468,8 +468,8 @@ impl TxnApplier<'_> {
     /// Writes the row, after applying `effect` to it if there is one.
     fn write(&mut self, loaded: &mut LoadedRow, effect: Option<Effect>) -> Result<(), EngineError> {
         let time = self.machine.time;
-        let service_time = self.machine.service_time();
-        let id = effect.as_ref().and_then(|effect| effect.retry_record.branch()).map(|(id, _)| id);
+        let service_time = self.machine.time_excluding_outages();
+        let id = effect.as_ref().and_then(|effect| effect.retry_record.id_and_branch_taken()).map(|(id, _)| id);
         let mut bucket = match id {
             Some(id) => self.machine.bucket_to_spill(loaded.key, id, &loaded.row.writes, self.batch)?,
             None => None,
@@ -500,7 +500,7 @@ impl TxnApplier<'_> {
 }
 
 fn apply_effect(
-    Effect { version, change, retry_record }: Effect,
+    Effect { reserved_version: version, change, retry_record }: Effect,
     row: &mut Row,
     bucket: Option<&mut Bucket>,
     time: u64,
@@ -519,8 +519,8 @@ fn apply_effect(
         None => {}
     }
     row.writes.remove_expired(service_time);
-    if let Some((id, is_done)) = retry_record.branch().filter(|(id, _)| id.is_stored_in_key_row()) {
-        let result = ConditionResult { is_done, version: row.content.as_ref().map(|content| content.version) };
+    if let Some((id, is_done)) = retry_record.id_and_branch_taken().filter(|(id, _)| id.is_stored_in_key_row()) {
+        let result = ConditionResult { is_applied: is_done, version: row.content.as_ref().map(|content| content.version) };
         buckets::record_write_id(&mut row.writes, bucket, id, result, service_time);
     }
 }

@@ -28,11 +28,11 @@ pub fn deduct_wait(op: &mut Op, waited: Duration) {
             // Advance the clock of the shard that is being merged, unless it is zero, which means that the shard has no
             // TTLs. A decoding error can be ignored, since the receiver then rejects the request.
             if let RangeOp::Absorb { right, .. } = &mut **op
-                && let Ok(mut machine) = KvMachine::decode(&right.machine)
+                && let Ok(mut machine) = KvMachine::decode(&right.encoded_state_machine)
                 && machine.time > 0
             {
                 machine.advance_frozen(machine.time + millis);
-                right.machine = machine.encode_metadata().into();
+                right.encoded_state_machine = machine.encode_metadata().into();
             }
         }
         _ => {}

@@ -38,7 +38,7 @@ impl KvMachine {
             return Ok(Reply::Locked(key, lock.owner.clone()));
         }
         planted!(WriteOverLock, let lock = ignored);
-        writes.remove_expired(self.service_time());
+        writes.remove_expired(self.time_excluding_outages());
         match self.find_earlier_attempt(&key, id, &writes, batch)? {
             Ok(None) => {}
             Ok(Some((_, result))) => {
@@ -63,12 +63,12 @@ impl KvMachine {
             Ok(changed) => changed,
             Err(error) => return Ok(Reply::Invalid(error.to_string())),
         };
-        let result = ConditionResult { is_done, version: content.as_ref().map(|content| content.version) };
+        let result = ConditionResult { is_applied: is_done, version: content.as_ref().map(|content| content.version) };
         let mut bucket = None;
         match id {
             Some(id) if id.is_stored_in_key_row() => {
                 bucket = self.bucket_to_spill(&key, id, &writes, batch)?;
-                record_write_id(&mut writes, bucket.as_mut(), id, result, self.service_time());
+                record_write_id(&mut writes, bucket.as_mut(), id, result, self.time_excluding_outages());
             }
             Some(id) => self.record_attempt(id, result, None, batch)?,
             None => {}
@@ -138,7 +138,7 @@ impl KvMachine {
                 continue;
             }
             let mut row = before.clone();
-            row.writes.remove_expired(self.service_time());
+            row.writes.remove_expired(self.time_excluding_outages());
             // Compare strictly: the shard time is in whole milliseconds, so at equality the TTL may not have elapsed
             // yet.
             let is_expired =
@@ -176,5 +176,5 @@ fn build_result(detail: WriteDetail, result: ConditionResult, number: i64, old: 
     let condition_result =
         ConditionResult { version: result.version.filter(|_| detail >= WriteDetail::Version), ..result };
     let old = old.filter(|_| detail == WriteDetail::OldValue).map(|old| old.value);
-    Written { condition_result, number, old, detail }
+    Written { condition_result, numeric_result: number, old_value: old, detail }
 }

@@ -22,7 +22,7 @@ use crate::{
 const KEY_BYTES_MAX: usize = 4 << 10;
 /// A store reports its key samples to Prophet once its request rate reaches the `split-load` setting divided by this
 /// value. The threshold is lower than `split-load` because a shard's requests may be spread over several stores.
-const REPORT_LOAD_DIVISOR: u64 = 16;
+const LOAD_REPORT_THRESHOLD_DIVISOR: u64 = 16;
 
 /// Measures the load on a store since its last report to Prophet: counts requests, samples keys and finds idle shards.
 pub struct LoadMeter {
@@ -36,7 +36,7 @@ pub struct LoadMeter {
     next_sample: u64,
     rng: Rng,
     /// The last shard in the previous report of idle shards. The next report resumes after it.
-    last_idle: ShardId,
+    last_reported_idle_shard: ShardId,
 }
 
 impl Default for LoadMeter {
@@ -49,7 +49,7 @@ impl Default for LoadMeter {
             next_sample: 0,
             rng: Rng::new(0),
 
-            last_idle: ShardId::default(),
+            last_reported_idle_shard: ShardId::default(),
         }
     }
 }
@@ -96,13 +96,13 @@ impl LoadMeter {
         let mut samples = std::mem::take(&mut self.samples);
         (self.window_start, self.sample_interval, self.next_sample) = (Some(cx.now), 1, 0);
         let split_load = cx.config.settings.split_load as f64;
-        if split_load == 0.0 || ((requests * REPORT_LOAD_DIVISOR) as f64) < split_load * window.as_secs_f64() {
+        if split_load == 0.0 || ((requests * LOAD_REPORT_THRESHOLD_DIVISOR) as f64) < split_load * window.as_secs_f64() {
             samples.clear();
         }
         let idle_shards = self.idle_shards(replicas, cx);
         if !samples.is_empty() || !idle_shards.is_empty() {
-            let activity = Activity { store: cx.id, window, requests, samples, idle_shards };
-            cx.out.send_before_commit.push(Send::Activity(Box::new(activity)));
+            let activity = Activity { store: cx.id, window, requests, sampled_keys: samples, idle_shards };
+            cx.out.send_before_commit.push(Send::LoadReport(Box::new(activity)));
         }
     }
 
@@ -119,7 +119,7 @@ impl LoadMeter {
             let stats = machine.stats();
             let unchanged = replica.idle.filter(|period| period.stats.is_none_or(|before| before == stats));
             let since = unchanged.map_or(cx.now, |period| period.since);
-            let is_pinned = machine.is_pinned();
+            let is_pinned = machine.is_start_key_pinned();
             planted!(MergePinned, let is_pinned = false);
             let is_unmergeable = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
             if replica.is_leader()
@@ -131,10 +131,10 @@ impl LoadMeter {
             }
             replica.idle = Some(IdlePeriod { stats: Some(stats), since });
         }
-        let first = idle.partition_point(|(shard, _)| *shard <= self.last_idle);
+        let first = idle.partition_point(|(shard, _)| *shard <= self.last_reported_idle_shard);
         idle.rotate_left(first);
-        idle.truncate(Activity::IDLE_MAX);
-        self.last_idle = idle.last().map(|(shard, _)| *shard).unwrap_or_default();
+        idle.truncate(Activity::IDLE_SHARDS_MAX);
+        self.last_reported_idle_shard = idle.last().map(|(shard, _)| *shard).unwrap_or_default();
         idle
     }
 }
@@ -165,7 +165,7 @@ mod tests {
         let owner = LockOwner { id, primary: "cou!txn.1.1.1".into() };
         let lock = |keys: &[Bytes]| {
             let keys = keys.iter().map(|key| (key.clone(), KeyUse::UPDATE)).collect();
-            TxnOp::Lock(LockRequest { owner: owner.clone(), keys, waits: false, write_id: None, may_grow: true })
+            TxnOp::Lock(LockRequest { owner: owner.clone(), keys, waits_on_conflict: false, write_id: None, may_use_more_disk: true })
         };
         let program =
             Program { then: vec![Step::Get("order".into()), Step::Get("count".into())], ..Program::default() };

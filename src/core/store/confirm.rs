@@ -37,13 +37,13 @@ impl Store {
                 self.cx.dirty_shards.insert(*shard);
             }
         }
-        self.peers.confirmations.incoming.extend(confirmations.into_iter().map(|confirmation| (store, confirmation)));
+        self.peers.read_confirmations.incoming.extend(confirmations.into_iter().map(|confirmation| (store, confirmation)));
     }
 
     /// Responds to the queued confirmation requests, and passes the queued responses to their raft groups.
     /// Confirmations for inactive replicas are dropped.
     pub(super) fn process_confirmations(&mut self) {
-        for (store, confirmation) in std::mem::take(&mut self.peers.confirmations.incoming) {
+        for (store, confirmation) in std::mem::take(&mut self.peers.read_confirmations.incoming) {
             let shard = confirmation.shard;
             let Some(group) = self.replicas.active(shard).filter(|group| group.replica() == confirmation.to) else {
                 continue;
@@ -51,7 +51,7 @@ impl Store {
             if confirmation.step == ConfirmStep::Request {
                 let response = group
                     .handle_confirm_request(&confirmation, || self.replicas[shard].time_for_followers(self.cx.now));
-                self.peers.confirmations.outgoing.entry(store).or_default().push(response);
+                self.peers.read_confirmations.outgoing.entry(store).or_default().push(response);
                 continue;
             }
             let mut times = Vec::new();
@@ -66,11 +66,11 @@ impl Store {
     /// Sends the queued confirmations. Call this after the ready cycle's appends, so that a follower has the entries up
     /// to a read index by the time it receives that index.
     pub(super) fn send_confirmations(&mut self) {
-        for (to, mut confirmations) in std::mem::take(&mut self.peers.confirmations.outgoing) {
+        for (to, mut confirmations) in std::mem::take(&mut self.peers.read_confirmations.outgoing) {
             while !confirmations.is_empty() {
                 let rest = confirmations.split_off(confirmations.len().min(CONFIRMATIONS_PER_MESSAGE.get()));
                 let confirmations = std::mem::replace(&mut confirmations, rest);
-                self.cx.out.send_before_commit.push(Send::Confirm { to, confirmations });
+                self.cx.out.send_before_commit.push(Send::LeadershipConfirmations { to, confirmations });
             }
         }
     }

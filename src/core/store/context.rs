@@ -24,7 +24,7 @@ pub struct Context {
     /// The owner of each key range on the store.
     pub keys: KeySpace,
     pub waiting: PendingDataRequests,
-    pub tokens: Tokens,
+    pub proposal_tokens: Tokens,
     /// Messages and trace events produced since the last ready cycle, in order.
     pub out: StoreReady,
     /// Shards whose raft group may have work in the next ready cycle.
@@ -44,7 +44,7 @@ impl Context {
             traces_requests: true,
             keys,
             waiting: PendingDataRequests::default(),
-            tokens: Tokens::default(),
+            proposal_tokens: Tokens::default(),
             out: StoreReady::default(),
             dirty_shards: BTreeSet::new(),
         }

@@ -82,7 +82,7 @@ impl CorruptionTracker {
                     "`matrixkv ctl verify --delete-lost`"
                 };
                 let reason = format!("the value of the key \"{name}\" is damaged on all its replicas; {remedy}");
-                Refusal::new(RefusalCause::Lost, reason)
+                Refusal::new(RefusalCause::ValueLost, reason)
             }
         }
     }
@@ -119,7 +119,7 @@ impl Store {
     /// Turns the replicas of `shards`, which hit a corrupt page in earlier runs, into witnesses (voters that apply no
     /// entries), so that they do not read the page again. The nearest `neighbours` replicas on each side, in key order,
     /// become witnesses too.
-    pub fn avoid_corrupt_pages(&mut self, shards: impl IntoIterator<Item = ShardId>, neighbours: usize) {
+    pub fn stop_applying_corrupt_shards(&mut self, shards: impl IntoIterator<Item = ShardId>, neighbours: usize) {
         let mut by_key: Vec<_> = self.replicas.groups().filter_map(|(id, _)| self.replicas.descriptor(id)).collect();
         by_key.sort_by_key(|shard| &shard.range.start);
         let mut witnesses = BTreeSet::new();
@@ -138,12 +138,12 @@ impl Store {
     /// Replaces the set of known corrupt values with the node's latest report, and retries the stalled replicas.
     pub(super) fn set_corrupt_values(&mut self, values: BTreeMap<Bytes, CorruptionStatus>) {
         self.disk.corruption.values = values;
-        self.resume_stalled(false);
+        self.resume_stalled_replicas(false);
     }
 
     /// Retries each stalled replica according to the repair status of the value that blocks it. If
     /// `may_request_snapshot` is set, replicas that need a snapshot request one.
-    pub(super) fn resume_stalled(&mut self, may_request_snapshot: bool) {
+    pub(super) fn resume_stalled_replicas(&mut self, may_request_snapshot: bool) {
         for shard in std::mem::take(&mut self.disk.corruption.stalled) {
             let Some(key) = self.replicas.active(shard).and_then(Group::stalled_key) else { continue };
             let repair_state = self.disk.corruption.values.get(key).map(|corrupt| corrupt.repair_state);
@@ -179,7 +179,7 @@ impl Store {
             let stall = |shard: &ShardId| Some((*shard, self.replicas.active(*shard)?.stalled_key()?.clone()));
             DiskReply::Report(Box::new(DiskReport {
                 store: self.cx.id,
-                drops_entries: self.has_no_space_for_entries(),
+                is_dropping_raft_entries: self.has_no_space_for_entries(),
                 stalled_shards: self
                     .disk
                     .corruption

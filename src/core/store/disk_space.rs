@@ -43,13 +43,13 @@ const SNAPSHOT_WRITE_AMPLIFICATION: u64 = 3;
 /// Defines the snapshots and membership changes that are small enough for an almost full disk. A snapshot qualifies up
 /// to the disk reserve divided by this value, and an append with a membership change up to the free space divided by
 /// it.
-const TINY_SIZE_DIVISOR: u64 = 256;
+const TINY_WRITE_SPACE_DIVISOR: u64 = 256;
 /// An append that changes the membership is accepted on any disk up to this many bytes, because the WAL has already
 /// allocated the space.
 const CONF_CHANGE_BYTES_MAX: u64 = 4 << 10;
 /// Views that backups and snapshots have pinned are released if they keep more than `disk_reserve` divided by this
 /// value from being reused, while the free space above `disk_reserve` is less than twice that amount.
-const PINNED_RESERVE_DIVISOR: u64 = 8;
+const PINNED_SPACE_RESERVE_DIVISOR: u64 = 8;
 /// Caps the bytes that pinned views may retain on a nearly full disk, in case the `disk_reserve` setting is very large.
 const PINNED_BYTES_MAX: Threshold<u64> = threshold!("pinned-bytes", 1 << 30);
 
@@ -60,11 +60,11 @@ pub(super) struct DiskSpace {
     /// The free space that the file system reports.
     available: u64,
     /// Reusable bytes inside the data files.
-    reusable: u64,
+    reusable_file_bytes: u64,
     /// The minimum of `reusable` since the last time that no backup or snapshot had a view pinned. Reusable bytes above
     /// this are assumed to be held by the pinned views.
-    reusable_without_views: u64,
-    live: LiveBytes,
+    reusable_bytes_before_pinning: u64,
+    live_bytes: LiveBytes,
     /// The free bytes that the next flush may need, or `None` until the driver reports them.
     flush_bytes: Option<u64>,
     /// Whether client writes are being rejected for lack of space.
@@ -73,7 +73,7 @@ pub(super) struct DiskSpace {
     announced_fullness: Fullness,
     /// Shards whose entries were dropped for lack of space, each with the tick at which its replica requests a
     /// snapshot.
-    snapshot_request_at: BTreeMap<ShardId, u64>,
+    snapshot_request_ticks: BTreeMap<ShardId, u64>,
 }
 
 impl DiskSpace {
@@ -86,7 +86,7 @@ impl DiskSpace {
     /// estimate, so it is left out once the disk has less than five eighths of `reserve` free.
     fn free(&self, reserve: u64) -> u64 {
         let is_low = self.available < reserve / 8 * 5;
-        self.available + if is_low { 0 } else { self.reusable }
+        self.available + if is_low { 0 } else { self.reusable_file_bytes }
     }
 
     /// Returns the bytes that clients may still write before reaching `reserve`, or zero while writes are rejected.
@@ -104,8 +104,8 @@ impl DiskSpace {
 
     /// Returns whether pinned views retain disk space that client writes will soon need.
     fn should_release_views(&self, reserve: u64) -> bool {
-        let part = reserve / PINNED_RESERVE_DIVISOR;
-        let views_retain_much = self.reusable > self.reusable_without_views + part.min(PINNED_BYTES_MAX.get());
+        let part = reserve / PINNED_SPACE_RESERVE_DIVISOR;
+        let views_retain_much = self.reusable_file_bytes > self.reusable_bytes_before_pinning + part.min(PINNED_BYTES_MAX.get());
         self.capacity > 0 && self.available < reserve + 2 * part && views_retain_much
     }
 }
@@ -127,7 +127,7 @@ impl Store {
         let bytes: u64 = message.entries.iter().map(|entry| entry.data.len() as u64).sum();
         let changes_members = message.entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         // Allow some payload: writes proposed before the disk filled precede the membership change in the log.
-        let is_tiny = bytes <= CONF_CHANGE_BYTES_MAX.max(self.disk.space.available / TINY_SIZE_DIVISOR);
+        let is_tiny = bytes <= CONF_CHANGE_BYTES_MAX.max(self.disk.space.available / TINY_WRITE_SPACE_DIVISOR);
         !(changes_members && is_tiny)
     }
 
@@ -142,7 +142,7 @@ impl Store {
         };
         let refused_from = if is_harmless || op.only_removes() && !leaves_dedup_row {
             // Deletions eventually free space, unless they leave a row behind to deduplicate retries.
-            Fullness::DropsEntries
+            Fullness::DropsRaftEntries
         } else if op.is_read() {
             return Ok(());
         } else {
@@ -151,7 +151,7 @@ impl Store {
         if self.fullness() >= refused_from {
             return Err(Refusal::disk_full(self.cx.id, self.disk.space.available, self.cx.config.disk_reserve));
         }
-        if let Some(store) = self.peers.full.store_blocking_quorum(shard, refused_from, &self.peers.liveness.lost) {
+        if let Some(store) = self.peers.with_full_disk.store_blocking_quorum(shard, refused_from, &self.peers.liveness.lost) {
             probe!(DiskSpace, "a leader refuses a write since the disks of its followers are full");
             return Err(Refusal::follower_disk_full(store, shard.id));
         }
@@ -160,7 +160,7 @@ impl Store {
 
     fn fullness(&self) -> Fullness {
         if self.has_no_space_for_entries() {
-            Fullness::DropsEntries
+            Fullness::DropsRaftEntries
         } else if self.disk.space.is_full {
             Fullness::Full
         } else {
@@ -175,16 +175,16 @@ impl Store {
         self.cx
             .out
             .send_before_commit
-            .extend(self.peers.liveness.neighbours().map(|to| Send::Fullness { to, fullness }));
+            .extend(self.peers.liveness.neighbours().map(|to| Send::DiskFullness { to, fullness }));
     }
 
     /// Records the reusable bytes inside the data files, and re-evaluates whether the disk is full.
-    pub fn set_slack(&mut self, bytes: u64) {
+    pub fn set_reusable_bytes(&mut self, bytes: u64) {
         let space = &mut self.disk.space;
         let has_views =
             self.jobs.consistent_snapshots.len() + self.jobs.exports.len() + self.jobs.outgoing_snapshots.len() > 0;
-        space.reusable = bytes;
-        space.reusable_without_views = if has_views { space.reusable_without_views.min(bytes) } else { bytes };
+        space.reusable_file_bytes = bytes;
+        space.reusable_bytes_before_pinning = if has_views { space.reusable_bytes_before_pinning.min(bytes) } else { bytes };
         self.update_disk_state();
     }
 
@@ -195,7 +195,7 @@ impl Store {
 
     /// Returns the total size of all live rows and raft logs, as of the last tick.
     pub fn live_bytes(&self) -> LiveBytes {
-        self.disk.space.live
+        self.disk.space.live_bytes
     }
 
     /// Records a new measurement of the disk, and re-evaluates whether it is full.
@@ -211,15 +211,15 @@ impl Store {
         let is_all = self.replicas.are_all_active()
             && self.cx.keys.garbage.is_empty()
             && self.cx.keys.orphaned_ranges.is_empty();
-        let rows = if is_all { counted } else { self.disk.space.live.rows.max(counted) };
-        self.disk.space.live = LiveBytes { rows, logs: self.enforce_log_budget() };
+        let rows = if is_all { counted } else { self.disk.space.live_bytes.rows.max(counted) };
+        self.disk.space.live_bytes = LiveBytes { rows, logs: self.enforce_log_budget() };
         if self.disk.space.should_release_views(self.cx.config.disk_reserve) {
             self.release_pinned_views();
         }
-        self.request_smaller_snapshot();
+        self.request_snapshot_to_free_space();
         let ticks = self.peers.liveness.ticks;
         let group = &self.cx.config.group;
-        self.peers.full.expire_before(ticks.saturating_sub(group.election_ticks as u64));
+        self.peers.with_full_disk.expire_before(ticks.saturating_sub(group.election_ticks as u64));
         if self.disk.space.is_full && ticks.is_multiple_of(group.heartbeat_ticks as u64) {
             self.announce_fullness();
         }
@@ -229,12 +229,12 @@ impl Store {
     /// initiators will retry.
     fn release_pinned_views(&mut self) {
         probe!(DiskSpace, "a store ends its pinned views, since they keep space that writes need");
-        let pinned = self.disk.space.reusable - self.disk.space.reusable_without_views;
+        let pinned = self.disk.space.reusable_file_bytes - self.disk.space.reusable_bytes_before_pinning;
         log::warn!(
             pinned,
             "aborting running backups and snapshots: the old rows that they retain are filling the disk"
         );
-        self.disk.space.reusable_without_views = self.disk.space.reusable;
+        self.disk.space.reusable_bytes_before_pinning = self.disk.space.reusable_file_bytes;
         self.jobs.consistent_snapshots.release_all(&mut self.cx.out);
         self.jobs.exports.release_all(&mut self.cx.out);
         for to in self.jobs.outgoing_snapshots.receivers() {
@@ -246,18 +246,18 @@ impl Store {
     pub(super) fn record_dropped_entry(&mut self, shard: ShardId) {
         let due =
             self.peers.liveness.ticks + SNAPSHOT_REQUEST_ELECTION_TIMEOUTS * self.cx.config.group.election_ticks as u64;
-        self.disk.space.snapshot_request_at.entry(shard).or_insert(due);
+        self.disk.space.snapshot_request_ticks.entry(shard).or_insert(due);
     }
 
     /// Requests a snapshot for a replica that has been dropping entries, since the snapshot may free space. Only one
     /// replica does so per tick: the one that has waited longest.
-    fn request_smaller_snapshot(&mut self) {
+    fn request_snapshot_to_free_space(&mut self) {
         if !self.has_no_space_for_entries() {
-            return self.disk.space.snapshot_request_at.clear();
+            return self.disk.space.snapshot_request_ticks.clear();
         }
-        let first = self.disk.space.snapshot_request_at.iter().map(|(shard, due)| (*due, *shard)).min();
+        let first = self.disk.space.snapshot_request_ticks.iter().map(|(shard, due)| (*due, *shard)).min();
         let Some((_, shard)) = first.filter(|(due, _)| *due <= self.peers.liveness.ticks) else { return };
-        self.disk.space.snapshot_request_at.remove(&shard);
+        self.disk.space.snapshot_request_ticks.remove(&shard);
         if self.replicas.active(shard).is_some() {
             self.with_group(shard, Group::request_snapshot);
             self.mark_dirty(shard);
@@ -280,7 +280,7 @@ impl Store {
         // for the snapshot's rows may never be returned. With no free space left, not even an empty snapshot could be
         // installed.
         let reserve = self.cx.config.disk_reserve;
-        let is_tiny = new <= reserve / TINY_SIZE_DIVISOR;
+        let is_tiny = new <= reserve / TINY_WRITE_SPACE_DIVISOR;
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
         // A memtable flush may need a quarter of the disk reserve. Keep more than that free, or the next few writes
         // would make flushing impossible forever.

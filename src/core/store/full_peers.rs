@@ -43,7 +43,7 @@ impl FullPeers {
         let full = shard.voters().find(|peer| is_at(peer, threshold))?;
         // Count unresponsive stores as lacking space only once some voter's disk is so full that it drops entries.
         // Until then, a full follower may use its disk reserve to keep the shard writable while another node restarts.
-        let counts_silent = shard.voters().any(|peer| is_at(peer, Fullness::DropsEntries));
+        let counts_silent = shard.voters().any(|peer| is_at(peer, Fullness::DropsRaftEntries));
         let lacking =
             shard.voters().filter(|peer| is_at(peer, threshold) || counts_silent && silent.contains(&peer.store));
         (2 * lacking.count() >= shard.voters().count()).then_some(full.store)
@@ -62,13 +62,13 @@ mod tests {
         let shard = Shard { id: ShardId(7), range: KeyRange::all(), epoch: Epoch::FIRST, peers };
         let refused = |full: &FullPeers, silent: &[u64]| {
             let silent = silent.iter().copied().map(StoreId).collect();
-            [Fullness::Full, Fullness::DropsEntries]
+            [Fullness::Full, Fullness::DropsRaftEntries]
                 .map(|threshold| full.store_blocking_quorum(&shard, threshold, &silent).is_some())
         };
         let mut full = FullPeers::default();
         full.record(StoreId(2), Fullness::Full, 0);
         assert_eq!([refused(&full, &[]), refused(&full, &[3])], [[false; 2]; 2]);
-        full.record(StoreId(2), Fullness::DropsEntries, 5);
+        full.record(StoreId(2), Fullness::DropsRaftEntries, 5);
         assert_eq!([refused(&full, &[]), refused(&full, &[3])], [[false; 2], [true; 2]]);
         full.record(StoreId(3), Fullness::Full, 4);
         assert_eq!(refused(&full, &[]), [true, false]);

@@ -27,18 +27,18 @@ const QUIESCED_INTERVAL_FACTOR: u32 = 8;
 pub(super) struct HeartbeatTimers {
     pub store_heartbeat: Instant,
     shard_heartbeat: Instant,
-    quiesced_heartbeat: Instant,
+    quiesced_shard_heartbeat: Instant,
     pub membership_check: Instant,
-    order_poll: Instant,
+    next_order_poll_at: Instant,
     /// Until this time, the store polls Prophet for orders at every tick.
-    pub fast_poll_until: Instant,
+    pub poll_every_tick_until: Instant,
 }
 
 impl Store {
     pub(super) fn tick(&mut self, now: Instant) {
         self.check_counters();
         self.tick_peer_stores();
-        for expired in self.jobs.outgoing_snapshots.tick(&mut self.replicas, &self.cx.config, &self.peers.windows) {
+        for expired in self.jobs.outgoing_snapshots.tick(&mut self.replicas, &self.cx.config, &self.peers.send_windows) {
             self.end_snapshot(expired, false);
         }
         self.tick_readers();
@@ -47,24 +47,24 @@ impl Store {
         let mut has_leader_stepped_down = false;
         let ticks = self.peers.liveness.ticks;
         let lost = self.peers.liveness.lost.clone();
-        let mut windows = std::mem::take(&mut self.peers.windows);
+        let mut windows = std::mem::take(&mut self.peers.send_windows);
         self.with_each_active_group(|group| {
             group.tick(now, ticks, &lost);
-            group.share_windows(&mut windows);
-            has_leader_stepped_down |= group.take_stepped_down();
+            group.update_window_shares(&mut windows);
+            has_leader_stepped_down |= group.take_stepped_down_flag();
             group.has_work()
         });
         windows.end_tick(self.cx.config.group.election_ticks as u64);
-        self.peers.windows = windows;
+        self.peers.send_windows = windows;
         if has_leader_stepped_down {
             self.check_leaderships();
         }
         self.jobs.splits.tick(|shard| self.jobs.merges.has(shard), &self.replicas, &mut self.cx);
         self.jobs.merges.tick(&self.replicas, &mut self.cx);
         self.finish_pending_changes();
-        self.jobs.activity.report(self.shard_heartbeat_interval(), &mut self.replicas, &mut self.cx);
-        let sources = PollSources::new(&self.replicas, self.cx.tokens.last());
-        self.jobs.polls.tick(now, &sources, &mut self.cx.out);
+        self.jobs.load_meter.report(self.shard_heartbeat_interval(), &mut self.replicas, &mut self.cx);
+        let sources = PollSources::new(&self.replicas, self.cx.proposal_tokens.last());
+        self.jobs.watch_polls.tick(now, &sources, &mut self.cx.out);
         self.jobs.history_budget.tick(&mut self.replicas, now);
         self.tick_ttls();
         self.jobs.locks.tick(&mut self.replicas, &mut self.cx);
@@ -75,15 +75,15 @@ impl Store {
         self.check_membership(now);
         self.tick_disk_space();
         self.tick_garbage();
-        self.resume_stalled(ticks.is_multiple_of(self.cx.config.group.election_ticks as u64));
+        self.resume_stalled_replicas(ticks.is_multiple_of(self.cx.config.group.election_ticks as u64));
         self.send_store_heartbeats(now);
         self.send_shard_heartbeats(now);
     }
 
     /// Includes quiesced shards in the next round of shard heartbeats, because a new Prophet leader needs all of them.
     pub(super) fn report_all_shards(&mut self) {
-        self.reports.timers.quiesced_heartbeat =
-            self.reports.timers.quiesced_heartbeat.min(self.reports.timers.shard_heartbeat);
+        self.reports.timers.quiesced_shard_heartbeat =
+            self.reports.timers.quiesced_shard_heartbeat.min(self.reports.timers.shard_heartbeat);
     }
 
     fn send_store_heartbeats(&mut self, now: Instant) {
@@ -108,7 +108,7 @@ impl Store {
             quarantined: self.replicas.quarantined_for_heartbeat(),
             leaderless: self.recovery_candidates(),
             orphaned_ranges: self.cx.keys.orphaned_ranges.reports(),
-            without_data: self
+            queried_shards_without_data: self
                 .jobs
                 .recoveries
                 .shards_without_quorum()
@@ -120,7 +120,7 @@ impl Store {
             stored_bytes: self.replicas.groups().filter_map(|(_, group)| Some(group.machine()?.bytes())).sum(),
             capacity: self.disk.space.capacity,
             available: self.disk.space.writable_bytes(self.cx.config.disk_reserve),
-            heartbeat: self.store_heartbeat_interval(),
+            heartbeat_interval: self.store_heartbeat_interval(),
         }));
     }
 
@@ -132,7 +132,7 @@ impl Store {
             led_shards: led.filter_map(|(_, group)| heartbeat(group)).collect(),
             leaderless: self.leaderless().into_iter().map(|replica| replica.shard).collect(),
             quarantined: self.replicas.quarantined_for_heartbeat().into_iter().map(|(shard, _)| shard).collect(),
-            neighbours: self.peers.liveness.reachability(),
+            neighbour_reachability: self.peers.liveness.reachability(),
             available: (self.disk.space.capacity > 0)
                 .then(|| self.disk.space.writable_bytes(self.cx.config.disk_reserve)),
         });
@@ -192,7 +192,7 @@ impl Store {
             ("frozen replicas", count_machines(KvMachine::is_frozen)),
             ("grown replicas", count_machines(KvMachine::has_unconfirmed_merge)),
             ("replicas with deleted ranges", count_machines(KvMachine::has_deleted_ranges)),
-            ("removals of expired keys", self.cx.tokens.pending(Proposer::Expiry).count()),
+            ("removals of expired keys", self.cx.proposal_tokens.shards_awaiting_outcome(Proposer::Expiry).count()),
             ("recoveries", self.jobs.recoveries.len()),
             ("remnants", self.cx.keys.orphaned_ranges.len()),
         ];
@@ -204,9 +204,9 @@ impl Store {
         if all {
             self.reports.timers.shard_heartbeat = now + self.shard_heartbeat_interval();
         }
-        let include_quiesced = now >= self.reports.timers.quiesced_heartbeat;
+        let include_quiesced = now >= self.reports.timers.quiesced_shard_heartbeat;
         if include_quiesced {
-            self.reports.timers.quiesced_heartbeat = now + self.shard_heartbeat_interval() * QUIESCED_INTERVAL_FACTOR;
+            self.reports.timers.quiesced_shard_heartbeat = now + self.shard_heartbeat_interval() * QUIESCED_INTERVAL_FACTOR;
         }
         let mut heartbeats = Vec::new();
         for (_, OpenReplica { group, last_heartbeat }) in self.replicas.all_active() {
@@ -226,18 +226,18 @@ impl Store {
             let Status { term, caught_up, .. } = group.status();
             let summary = (term, epoch, caught_up);
             let is_due =
-                all || include_quiesced || last_heartbeat.as_ref().is_none_or(|announced| announced.summary != summary);
+                all || include_quiesced || last_heartbeat.as_ref().is_none_or(|announced| announced.term_epoch_and_caught_up != summary);
             if is_due {
                 heartbeats.extend(heartbeat(group));
             }
             // Treat a shard as quiesced only once it was reported in that state. It may wake and quiesce again between
             // two periodic heartbeats, and Prophet still needs its new size.
-            *last_heartbeat = Some(LastHeartbeat { summary, is_quiesced: is_quiesced && is_due });
+            *last_heartbeat = Some(LastHeartbeat { term_epoch_and_caught_up: summary, is_quiesced: is_quiesced && is_due });
         }
         // Send the message even without heartbeats, to poll Prophet for orders.
-        let is_due = now >= self.reports.timers.order_poll || now < self.reports.timers.fast_poll_until;
+        let is_due = now >= self.reports.timers.next_order_poll_at || now < self.reports.timers.poll_every_tick_until;
         if !heartbeats.is_empty() || is_due {
-            self.reports.timers.order_poll = now + self.shard_heartbeat_interval() / 4;
+            self.reports.timers.next_order_poll_at = now + self.shard_heartbeat_interval() / 4;
             self.cx.out.send_before_commit.push(Send::ShardHeartbeats(heartbeats));
         }
     }

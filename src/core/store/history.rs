@@ -26,7 +26,7 @@ use crate::{
 const CHANGE_OVERHEAD_BYTES: usize = 2 * size_of::<ChangeEvent>();
 /// The maximum number of key ranges in one history that have their own *floor*, the revision above which their history
 /// is complete. Each merge adds one.
-const RANGE_FLOORS_MAX: Threshold<usize> = threshold!("history-floors", 256);
+const RANGE_START_REVISIONS_MAX: Threshold<usize> = threshold!("history-floors", 256);
 /// The size limit of one page of [`ChangedKeys`] in bytes, exceeded only to finish a revision. Pages are built on the
 /// store's loop, so they must stay small.
 const PAGE_BYTES: Threshold<usize> = threshold!("changed-keys-bytes", 512 << 10);
@@ -36,24 +36,24 @@ pub struct History {
     /// The changes, in ascending order of revision.
     changes: VecDeque<ChangeEvent>,
     /// The revision above which the history is complete, for the keys before the first entry of `floors`.
-    floor: u64,
+    complete_after_revision: u64,
     /// For each key range that a merge added, its start key and the revision above which its history is complete, in
     /// ascending key order.
-    floors: Vec<(Vec<u8>, u64)>,
+    complete_after_by_range: Vec<(Vec<u8>, u64)>,
 }
 
 /// The last revision and the total size of consecutive changes in a history.
 #[derive(Clone, Copy, Default)]
-pub struct ChangeExtent {
-    pub revision: u64,
+pub struct RevisionAndBytes {
+    pub last_revision: u64,
     pub bytes: usize,
 }
 
 /// The changes that one ready cycle has appended to each history of a replica. `None` if the replica lacks that
 /// history.
 pub struct AppendedChanges {
-    pub for_watches: Option<ChangeExtent>,
-    pub for_backup: Option<ChangeExtent>,
+    pub for_watches: Option<RevisionAndBytes>,
+    pub for_backup: Option<RevisionAndBytes>,
 }
 
 fn bytes_of(change: &ChangeEvent) -> usize {
@@ -72,34 +72,34 @@ impl History {
     /// Creates an empty history for a replica whose rows are at `revision`.
     fn new(revision: u64) -> History {
         planted!(TrustEmptyWatchHistory, let revision = 0);
-        History { changes: VecDeque::new(), floor: revision, floors: Vec::new() }
+        History { changes: VecDeque::new(), complete_after_revision: revision, complete_after_by_range: Vec::new() }
     }
 
     /// Returns a copy of the history without the values.
     pub fn without_values(&self) -> History {
         History {
             changes: self.changes.iter().map(without_value).collect(),
-            floor: self.floor,
-            floors: self.floors.clone(),
+            complete_after_revision: self.complete_after_revision,
+            complete_after_by_range: self.complete_after_by_range.clone(),
         }
     }
 
     /// Returns the last revision and total size of all changes in the history, or `None` if it has none.
-    pub fn extent(&self) -> Option<ChangeExtent> {
+    pub fn last_revision_and_size(&self) -> Option<RevisionAndBytes> {
         let revision = self.changes.back()?.revision;
-        Some(ChangeExtent { revision, bytes: self.changes.iter().map(bytes_of).sum() })
+        Some(RevisionAndBytes { last_revision: revision, bytes: self.changes.iter().map(bytes_of).sum() })
     }
 
     fn floor_revision_at(&mut self, key: &[u8]) -> &mut u64 {
-        let before = self.floors.partition_point(|(start, _)| **start <= *key);
-        self.floors[..before].last_mut().map_or(&mut self.floor, |(_, floor)| floor)
+        let before = self.complete_after_by_range.partition_point(|(start, _)| **start <= *key);
+        self.complete_after_by_range[..before].last_mut().map_or(&mut self.complete_after_revision, |(_, floor)| floor)
     }
 
     /// Divides `range` into consecutive parts, each with a flag that says whether the history has all changes of that
     /// part after `revision`.
     pub fn coverage(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
-        let mut parts = vec![(range.clone(), self.floor <= revision)];
-        for (start, floor) in &self.floors {
+        let mut parts = vec![(range.clone(), self.complete_after_revision <= revision)];
+        for (start, floor) in &self.complete_after_by_range {
             let (last, is_known) = parts.last_mut().expect("parts is never empty");
             if *start <= range.start {
                 *is_known = *floor <= revision;
@@ -148,7 +148,7 @@ impl History {
                 _ => _ = keys.insert(change.key),
             }
         }
-        ChangedKeys { keys: keys.into_iter().collect(), ranges, next }
+        ChangedKeys { keys: keys.into_iter().collect(), ranges, next_page_revision: next }
     }
 
     /// Drops the changes up to and including `revision`, and records that the history of their keys is complete only
@@ -159,7 +159,7 @@ impl History {
             let raise = |floor: &mut u64| *floor = change.revision.max(*floor);
             raise(self.floor_revision_at(&change.key));
             if let ChangeKind::DeleteRange(_) = change.kind {
-                self.floors.iter_mut().filter(|(start, _)| **start > *change.key).for_each(|(_, floor)| raise(floor));
+                self.complete_after_by_range.iter_mut().filter(|(start, _)| **start > *change.key).for_each(|(_, floor)| raise(floor));
             }
         }
         if self.changes.capacity() > 4 * self.changes.len() + 4 {
@@ -167,11 +167,11 @@ impl History {
         }
     }
 
-    fn append(&mut self, shard: ShardId, changes: impl Iterator<Item = ChangeEvent>) -> ChangeExtent {
+    fn append(&mut self, shard: ShardId, changes: impl Iterator<Item = ChangeEvent>) -> RevisionAndBytes {
         let newest = self.changes.len().saturating_sub(1);
-        let mut extent = ChangeExtent::default();
+        let mut extent = RevisionAndBytes::default();
         self.changes.extend(changes.inspect(|change| {
-            extent.revision = change.revision;
+            extent.last_revision = change.revision;
             extent.bytes += bytes_of(change);
         }));
         invariant!(
@@ -184,13 +184,13 @@ impl History {
     fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> Option<History> {
         let floor_before = right.map(|right| *self.floor_revision_at(&right.range.start));
         let floor = *self.floor_revision_at(&kept.end);
-        let floors = self.floors.extract_if(.., |(start, _)| *start >= kept.end).collect();
+        let floors = self.complete_after_by_range.extract_if(.., |(start, _)| *start >= kept.end).collect();
         let changes = std::mem::take(&mut self.changes);
         self.changes = changes.iter().filter_map(|change| change.within(kept)).collect();
         let Shard { id: right, range, .. } = right?;
         planted!(SplitLosesHistory, let changes = VecDeque::new());
         let changes = changes.iter().filter_map(|change| change.within(range)).collect();
-        let mut history = History { changes, floor, floors };
+        let mut history = History { changes, complete_after_revision: floor, complete_after_by_range: floors };
         invariant!(
             floor_before == Some(*history.floor_revision_at(&range.start)),
             "{right}: split changed the revision above which the history is complete"
@@ -198,18 +198,18 @@ impl History {
         Some(history)
     }
 
-    fn merge(&mut self, start: &[u8], revision: u64) {
-        planted!(MergeDiscardsWatchHistory, self.floor = self.floor.max(revision));
-        if self.floors.len() == RANGE_FLOORS_MAX.get() {
-            self.floor = self.floor.max(self.floors.remove(0).1);
+    fn record_shard_merge(&mut self, start: &[u8], revision: u64) {
+        planted!(MergeDiscardsWatchHistory, self.complete_after_revision = self.complete_after_revision.max(revision));
+        if self.complete_after_by_range.len() == RANGE_START_REVISIONS_MAX.get() {
+            self.complete_after_revision = self.complete_after_revision.max(self.complete_after_by_range.remove(0).1);
         }
         planted!(TrustWatchHistoryAfterMerge, let revision = 0);
-        self.floors.push((start.to_vec(), revision));
+        self.complete_after_by_range.push((start.to_vec(), revision));
     }
 
     /// Asserts that `floors` is sorted by start key. `shard` is only used in the panic message.
     pub fn check_invariants(&self, shard: ShardId) {
-        invariant!(self.floors.is_sorted_by_key(|(start, _)| start), "{shard}: history floors are not sorted by key");
+        invariant!(self.complete_after_by_range.is_sorted_by_key(|(start, _)| start), "{shard}: history floors are not sorted by key");
     }
 }
 
@@ -261,7 +261,7 @@ impl Histories {
     /// complete only above `revision`.
     pub fn merge(&mut self, start: &[u8], revision: u64) {
         for history in self.for_watches.iter_mut().chain(&mut self.for_backup) {
-            history.merge(start, revision);
+            history.record_shard_merge(start, revision);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     StoreConfig,
-    history::{AppendedChanges, ChangeExtent, Histories, History},
+    history::{AppendedChanges, RevisionAndBytes, Histories, History},
     lifecycle::replica::Replicas,
 };
 use crate::{
@@ -27,13 +27,13 @@ const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The recorded changes of all shards that count towards one memory limit, oldest first.
 #[derive(Clone, Default)]
 struct EvictionQueue {
-    items: VecDeque<(ShardId, ChangeExtent)>,
+    items: VecDeque<(ShardId, RevisionAndBytes)>,
     /// The total size of `items`.
     bytes: usize,
 }
 
 impl EvictionQueue {
-    fn push(&mut self, shard: ShardId, extent: ChangeExtent) {
+    fn push(&mut self, shard: ShardId, extent: RevisionAndBytes) {
         self.items.push_back((shard, extent));
         self.bytes += extent.bytes;
     }
@@ -43,7 +43,7 @@ impl EvictionQueue {
     fn push_and_evict(
         &mut self,
         shard: ShardId,
-        new: ChangeExtent,
+        new: RevisionAndBytes,
         bytes_max: usize,
         replicas: &mut Replicas,
         history_of: fn(&mut Histories) -> Option<&mut History>,
@@ -53,7 +53,7 @@ impl EvictionQueue {
             probe!(Watches, "a store forgets its oldest changes");
             self.bytes -= old.bytes;
             if let Some(history) = replicas.get_mut(owner).and_then(|replica| history_of(&mut replica.histories)) {
-                history.evict_up_to(old.revision);
+                history.evict_up_to(old.last_revision);
             }
         }
         // Keep the newest changes even if they exceed the limit, or watchers would never see a large value.
@@ -127,11 +127,11 @@ impl HistoryBudget {
     /// Charges the histories that the new shard of a split inherited. The inherited changes count twice until their
     /// entries under the parent shard leave the eviction queue.
     pub fn charge_inherited(&mut self, shard: ShardId, inherited: &Histories) {
-        if let Some(extent) = inherited.for_watches.as_ref().and_then(History::extent) {
+        if let Some(extent) = inherited.for_watches.as_ref().and_then(History::last_revision_and_size) {
             self.for_watches.push(shard, extent);
         }
         if let Some(queue) = &mut self.for_backup
-            && let Some(extent) = inherited.for_backup.as_ref().and_then(History::extent)
+            && let Some(extent) = inherited.for_backup.as_ref().and_then(History::last_revision_and_size)
         {
             queue.push(shard, extent);
         }

@@ -12,7 +12,7 @@ use crate::{
 
 /// The interval, in ticks, at which simulations recompute the store's counters to verify them. A wrong count stays
 /// wrong, so recounting in every ready cycle would only slow simulations down.
-const RECOUNT_TICKS: u64 = 4;
+const COUNTER_CHECK_INTERVAL_TICKS: u64 = 4;
 
 impl Store {
     /// Checks the store's invariants after a ready cycle. `written_shards` lists the shards whose raft groups wrote to
@@ -28,19 +28,19 @@ impl Store {
     /// Checks that counters and indexes agree with the collections that they describe. Runs before a tick, and only in
     /// simulations.
     pub(super) fn check_counters(&mut self) {
-        if !invariant::is_checked() || !self.peers.liveness.ticks.is_multiple_of(RECOUNT_TICKS) {
+        if !invariant::is_checked() || !self.peers.liveness.ticks.is_multiple_of(COUNTER_CHECK_INTERVAL_TICKS) {
             return;
         }
         self.jobs.ttls.check_invariants(&self.replicas);
         self.jobs.history_budget.check_invariants(&self.replicas);
-        self.jobs.polls.check_invariants();
+        self.jobs.watch_polls.check_invariants();
         self.jobs.locks.check_invariants(&self.replicas, &self.cx);
         self.jobs.consistent_snapshots.check_invariants();
         self.jobs.exports.check_invariants(&self.cx.config);
         let queued = self.replicas.iter().flat_map(Replica::queued_requests);
         let parked = queued.chain(self.jobs.consistent_snapshots.paused_writes());
-        self.cx.waiting.check(parked.chain(self.disk.throttle.writes()).collect());
-        for shard in self.cx.tokens.shards().chain(self.cx.waiting.in_raft_groups().map(|request| request.shard)) {
+        self.cx.waiting.check_invariants(parked.chain(self.disk.throttle.writes()).collect());
+        for shard in self.cx.proposal_tokens.shards().chain(self.cx.waiting.in_raft_groups().map(|request| request.shard)) {
             invariant!(
                 self.replicas.group(shard).is_some(),
                 "{shard}: request is pending on a raft group that no longer exists"
@@ -76,7 +76,7 @@ impl Store {
     /// Asserts that each pending request for `shard` has a pending proposal or read in the raft group.
     fn assert_requests(&self, shard: ShardId) {
         let here = self.cx.waiting.count_of(shard);
-        let in_group = self.replicas.group(shard).map_or(0, |group| group.unreported_count());
+        let in_group = self.replicas.group(shard).map_or(0, |group| group.unreported_request_count());
         invariant!(here <= in_group, "{shard}: {here} requests are pending, but the raft group has only {in_group}");
     }
 }

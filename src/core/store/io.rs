@@ -13,7 +13,7 @@ use crate::{
     wire::{
         Activity, Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply,
         DataRequest, DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongLock, MembershipQuery,
-        OperatorCommand, OrphanedKeysServed, Poll, RaftMessage, RangeReply, Removal, RepairState, ShardHeartbeat,
+        OperatorCommand, OrphanedKeysServedElsewhere, Poll, RaftMessage, RangeReply, RemovalNotice, RepairState, ShardHeartbeat,
         SnapshotAck, SnapshotChunk, SpanUpdate, SplitOrMergeCommand, StoreHealthReport, StoreHeartbeatResponse,
     },
 };
@@ -59,15 +59,15 @@ pub enum Input {
         ids: Option<(ShardId, Vec<ReplicaId>)>,
     },
     /// A peer reports that a replica on this store was removed from its shard.
-    RemovedByPeer(Removal),
+    RemovedByPeer(RemovalNotice),
     /// Prophet reports that a replica on this store was removed from its shard. Unlike a peer, Prophet holds no rows,
     /// so this report does not prove that another copy of them exists.
-    RemovedByProphet(Removal),
+    RemovedByProphet(RemovalNotice),
     /// Prophet reports that other replicas serve these keys, so the store can delete the rows that it kept for them
     /// from former replicas.
-    OrphansServed(Vec<OrphanedKeysServed>),
+    OrphanedKeysServed(Vec<OrphanedKeysServedElsewhere>),
     /// A liveness message from another store.
-    Alive {
+    StoreAlive {
         /// The sending store.
         store: StoreId,
         /// Shards whose replica on the sending store is quarantined.
@@ -98,7 +98,7 @@ pub enum Input {
     /// A request for this store's health report.
     HealthReport(Ticket),
     /// Requests and responses of the protocol that confirms leadership for linearizable reads.
-    Confirm {
+    LeadershipConfirmations {
         /// The sending store.
         store: StoreId,
         /// The requests and responses for all shards, batched into one message.
@@ -137,7 +137,7 @@ pub enum Input {
     DiskRequest(Ticket, bool),
     /// A scan from [`Send::Scan`] that hit a lock, an expired key or corruption. The store must execute it again
     /// itself.
-    Rescan(Ticket, Box<DataRequest>),
+    RetryDetachedScan(Ticket, Box<DataRequest>),
 }
 
 impl Input {
@@ -163,7 +163,7 @@ impl Input {
             Input::Poll(_, poll) => {
                 poll.spans.iter().map(|span| size_of_val(span) + span.range.start.len() + span.range.end.len()).sum()
             }
-            Input::Confirm { confirmations, .. } => size_of_val(&confirmations[..]),
+            Input::LeadershipConfirmations { confirmations, .. } => size_of_val(&confirmations[..]),
             _ => 0,
         }
     }
@@ -207,11 +207,11 @@ pub enum Send {
     /// Heartbeats to Prophet for the shards that this store leads.
     ShardHeartbeats(Vec<ShardHeartbeat>),
     /// Notifies a replica that it was removed from its shard.
-    Removed {
+    ReplicaRemovedNotice {
         /// The store of the removed replica.
         to: StoreId,
         /// The removed replica, and the epoch that proves its removal.
-        removal: Removal,
+        removal: RemovalNotice,
     },
     /// A liveness message to another store.
     Alive {
@@ -223,7 +223,7 @@ pub enum Send {
         wall_clock: Option<u64>,
     },
     /// Reports to another store how full this store's disk is.
-    Fullness {
+    DiskFullness {
         /// The destination store.
         to: StoreId,
         /// The kinds of writes for which the disk has no space.
@@ -248,7 +248,7 @@ pub enum Send {
         report: Box<StoreHealthReport>,
     },
     /// Requests and responses of the protocol that confirms leadership for linearizable reads.
-    Confirm {
+    LeadershipConfirmations {
         /// The destination store.
         to: StoreId,
         /// The requests and responses for all shards, batched into one message.
@@ -258,7 +258,7 @@ pub enum Send {
     Read(Box<ReadJob>),
     /// Reports locks that were held for too long. The node resolves their transaction, unless its coordinator is still
     /// working on it.
-    Overdue(Box<Overdue>),
+    OverdueLocks(Box<OverdueTxnKeys>),
     /// The response to [`Input::ConsistentSnapshot`].
     ConsistentSnapshot {
         /// Identifies the sender of the request.
@@ -274,7 +274,7 @@ pub enum Send {
         polled: Result<Vec<SpanUpdate>, String>,
     },
     /// Reports the load of this store's shards to Prophet, which uses it to order splits and merges.
-    Activity(Box<Activity>),
+    LoadReport(Box<Activity>),
     /// A frozen shard that the node must send to its left neighbour for a merge. The result comes back as
     /// [`Input::AbsorbResponse`].
     Absorb {
@@ -335,7 +335,7 @@ impl PartialEq for DetachedScan {
 
 /// Keys of one shard that a transaction has kept locked for longer than expected.
 #[derive(Debug, PartialEq)]
-pub struct Overdue {
+pub struct OverdueTxnKeys {
     /// The shard, the transaction id and the age of the locks.
     pub lock: LongLock,
     /// The transaction that holds the locks.
@@ -360,13 +360,13 @@ pub struct StoreStats {
     /// The orphaned ranges: rows of former replicas that the store keeps because no other copy is known.
     pub orphaned_ranges: Vec<LeaderlessReplica>,
     /// Shards for which Prophet is looking for data to recover from, and of which this store has none.
-    pub without_data: Vec<ShardId>,
+    pub queried_shards_without_data: Vec<ShardId>,
     /// The total size of the disk in bytes.
     pub capacity: u64,
     /// Bytes that clients may still write: the free disk space minus [`StoreConfig::disk_reserve`].
     pub available: u64,
     /// The interval until the store's next heartbeat.
-    pub heartbeat: Duration,
+    pub heartbeat_interval: Duration,
 }
 
 /// The messages and trace events that one ready cycle of a store produces.
@@ -451,7 +451,7 @@ impl StoreConfig {
             disk_reserve: config.limits.disk_reserve,
             min_unfenced_replica: ReplicaId::NONE,
             snapshot_chunk_bytes: config.snapshot.snap_chunk_size.min(config.limits.chunk_bytes_max()),
-            snapshots_max: config.limits.snapshots_max(),
+            snapshots_max: config.limits.outgoing_snapshots_max(),
             snapshot_chunks_max: config.snapshot.max_concurrency_snap_chunks as u32,
             membership_check_interval: config.replication.shard_state_check_duration,
             history_bytes_max: config.limits.history_bytes_max(),

@@ -11,14 +11,14 @@ use crate::{
 /// The maximum total size of a store's raft logs in bytes. The budget is lower on a small or nearly full disk.
 const LOG_BYTES_MAX: Threshold<u64> = threshold!("store-log-bytes", 256 << 20);
 /// The raft logs may use at most the disk's free space divided by this value.
-const FREE_SPACE_DIVISOR: u64 = 8;
+const LOG_BUDGET_SPACE_DIVISOR: u64 = 8;
 
 impl Store {
     /// Truncates the longest raft logs if their total size exceeds the budget. Returns the total bytes before
     /// truncation.
     pub(super) fn enforce_log_budget(&mut self) -> u64 {
         let budget =
-            LOG_BYTES_MAX.get().min(self.disk.space.available().map_or(u64::MAX, |free| free / FREE_SPACE_DIVISOR));
+            LOG_BYTES_MAX.get().min(self.disk.space.available().map_or(u64::MAX, |free| free / LOG_BUDGET_SPACE_DIVISOR));
         let total = self.replicas.groups().map(|(_, group)| group.log_bytes()).sum();
         if total > budget {
             probe!(Overload, "the raft logs of a store are over their budget");

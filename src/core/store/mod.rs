@@ -55,10 +55,10 @@ use std::collections::BTreeSet;
 pub use inspect::{
     Inspection, inspect,
     log_replay::{LogSearchResult, find_row_in_log},
-    rescue::{RescuedItem, RescuedTtl, rescue, rescue_reopening},
+    rescue::{RescuedItem, RescuedTtl, rescue, rescue_past_corrupt_pages},
 };
 pub use io::{
-    CorruptionStatus, DetachedScan, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats,
+    CorruptionStatus, DetachedScan, Input, OverdueTxnKeys, Send, StatusChange, StoreConfig, StoreReady, StoreStats,
     StoreStatus,
 };
 pub use keyspace::orphaned_ranges::stored_orphaned_ranges;
@@ -70,7 +70,7 @@ pub use ticket::Ticket;
 
 use self::{
     activity::LoadMeter,
-    change::{absorb::Absorptions, last_copies::LastCopyChecks, merge::Merges, recover::Recoveries, split::Splits},
+    change::{absorb::Absorptions, last_copies::LastCopyChecks, merge::Merges, recover::QuorumLossRecoveries, split::Splits},
     context::Context,
     copying::CopyPacer,
     history_budget::HistoryBudget,
@@ -107,7 +107,7 @@ pub struct Store {
     peers: Peers,
     disk: DiskState,
     cycle: CycleState,
-    reports: Reports,
+    reports: ReportingState,
 }
 
 /// The long-running jobs of a store, such as snapshots and splits, with the budgets that all shards share for them and
@@ -120,14 +120,14 @@ struct Jobs {
     merges: Merges,
     absorptions: Absorptions,
     ttls: Ttls,
-    activity: LoadMeter,
+    load_meter: LoadMeter,
     history_budget: HistoryBudget,
-    polls: Polls,
+    watch_polls: Polls,
     locks: LockScheduler,
     consistent_snapshots: ConsistentSnapshots,
     exports: Exports,
     last_copy_checks: LastCopyChecks,
-    recoveries: Recoveries,
+    recoveries: QuorumLossRecoveries,
     readers: Readers,
     copy_pacer: CopyPacer,
     /// Whether the next `SweepTombstones` command, which deletes rows under a range tombstone, should be proposed. Set
@@ -141,10 +141,10 @@ struct Jobs {
 #[derive(Default)]
 struct Peers {
     liveness: peer_stores::PeerStores,
-    full: full_peers::FullPeers,
+    with_full_disk: full_peers::FullPeers,
     /// The flow control window for the bytes in flight to each other store.
-    windows: SendWindows,
-    confirmations: confirm::Confirmations,
+    send_windows: SendWindows,
+    read_confirmations: confirm::Confirmations,
 }
 
 /// The condition of a store's disk: its free space, its flush lag, and the corruption found on it.
@@ -154,12 +154,12 @@ struct DiskState {
     corruption: corruption::CorruptionTracker,
     throttle: Throttle,
     /// Evidence of the first diverged raft log that any replica has detected.
-    fork: Option<LogDivergence>,
+    log_divergence: Option<LogDivergence>,
 }
 
 /// What a store last reported to its node, and when its next heartbeats to Prophet are due.
 #[derive(Default)]
-struct Reports {
+struct ReportingState {
     status: status::ReportedStatus,
     timers: heartbeat::HeartbeatTimers,
 }
@@ -182,7 +182,7 @@ impl Store {
             peers: Peers::default(),
             disk: DiskState::default(),
             cycle: CycleState::default(),
-            reports: Reports::default(),
+            reports: ReportingState::default(),
         };
         store.cx.keys.garbage.restart_grace_period(store.cx.config.group.election_ticks as u64);
         store.read_tombstones(view)?;
@@ -204,8 +204,8 @@ impl Store {
 
     /// Returns the evidence of a diverged raft log, if a replica has detected one. The node must then exit, because the
     /// logs of other replicas may have diverged unnoticed.
-    pub fn fork(&self) -> Option<LogDivergence> {
-        self.disk.fork
+    pub fn log_divergence(&self) -> Option<LogDivergence> {
+        self.disk.log_divergence
     }
 
     /// Records that the cluster has reached `version`. The recorded version never decreases, even if a new Prophet
@@ -269,11 +269,11 @@ impl Store {
 
     /// Proposes an internal command like [`Self::propose`], but returns the reason if the proposal is rejected.
     fn try_propose(&mut self, shard: ShardId, command: &Command, proposer: Proposer) -> Result<u64, Refused> {
-        let token = self.cx.tokens.issue();
+        let token = self.cx.proposal_tokens.issue();
         let proposed = self.with_group(shard, |group| group.propose(token, command));
         self.mark_dirty(shard);
         proposed.unwrap_or(Err(Refused::NotLeader))?;
-        self.cx.tokens.assign(token, shard, proposer);
+        self.cx.proposal_tokens.assign(token, shard, proposer);
         Ok(token)
     }
 

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// How many times per election timeout the set of peer stores is recomputed.
-const PEER_REFRESHES_PER_TIMEOUT: u64 = 2;
+const PEER_REFRESHES_PER_ELECTION_TIMEOUT: u64 = 2;
 
 /// Tracks the liveness of the stores that share a shard with this one.
 #[derive(Default)]
@@ -85,7 +85,7 @@ impl Store {
         self.peers.liveness.wall_clock_sent_to.clear();
         let ticks = self.peers.liveness.ticks;
         let timeout = self.cx.config.group.election_ticks as u64;
-        if ticks.is_multiple_of((timeout / PEER_REFRESHES_PER_TIMEOUT).max(1)) {
+        if ticks.is_multiple_of((timeout / PEER_REFRESHES_PER_ELECTION_TIMEOUT).max(1)) {
             self.refresh_neighbours();
         }
         if ticks.is_multiple_of(self.cx.config.group.heartbeat_ticks as u64) {
@@ -112,7 +112,7 @@ impl Store {
                     store = self.peers.liveness.name_of(store),
                     "a store is silent: others lead its shards soon"
                 );
-                self.with_each_active_group(|group| wake_if_affected(group, store, WakeReason::Lost));
+                self.with_each_active_group(|group| wake_if_affected(group, store, WakeReason::PeerStoreLost));
             }
         }
     }
@@ -136,7 +136,7 @@ impl Store {
     fn refresh_neighbours(&mut self) {
         let shards = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(|machine| machine.shard());
         let peers = shards.flat_map(|shard| shard.peers.iter().map(|peer| peer.store));
-        let all = peers.chain(self.replicas.quarantine_neighbours());
+        let all = peers.chain(self.replicas.stores_of_quarantined_peers());
         let neighbours: BTreeSet<_> = all.filter(|store| *store != self.cx.id).collect();
         let ticks = self.peers.liveness.ticks;
         for store in &neighbours {
@@ -186,14 +186,14 @@ impl Store {
     }
 
     /// Handles an "alive" message from `store`. `without` lists the shards whose replica on that store is quarantined.
-    pub(super) fn on_alive(&mut self, store: StoreId, without: Vec<ShardId>, wall_clock: Option<u64>) {
+    pub(super) fn on_alive_message(&mut self, store: StoreId, without: Vec<ShardId>, wall_clock: Option<u64>) {
         self.record_contact(store);
         if let Some(unix_millis) = wall_clock {
             self.jobs.ttls.wall_clocks.record(store, unix_millis, self.cx.now);
         }
         self.peers.liveness.alive_senders.insert(store);
         for shard in without {
-            if self.with_group(shard, |group| wake_if_affected(group, store, WakeReason::Lost)) == Some(true) {
+            if self.with_group(shard, |group| wake_if_affected(group, store, WakeReason::PeerStoreLost)) == Some(true) {
                 self.cx.dirty_shards.insert(shard);
             }
         }
@@ -204,7 +204,7 @@ impl Store {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WakeReason {
     /// The peer store is silent, or its replica is quarantined.
-    Lost,
+    PeerStoreLost,
     /// The connection to the peer store broke.
     Unreachable,
     /// The peer store was considered lost, and is responding again.
@@ -223,7 +223,7 @@ fn wake_if_affected(group: &mut Group<KvMachine>, store: StoreId, reason: WakeRe
     let is_leader = group.leadership().0 == peer.replica;
     // Campaign even if the group is awake. A request may have woken it just now, so that its election timer has barely
     // started.
-    if is_leader && reason == WakeReason::Lost {
+    if is_leader && reason == WakeReason::PeerStoreLost {
         group.wake_to_campaign();
         return true;
     }

@@ -5,7 +5,7 @@
 use crate::engine::View;
 
 /// The maximum age of a pinned view in ticks. This is half an hour with the default tick length.
-const TICKS_MAX: u64 = 18_000;
+const VIEW_AGE_TICKS_MAX: u64 = 18_000;
 
 /// An engine view that is held across ready cycles, with its age and idle time in ticks.
 pub struct PinnedView {
@@ -41,6 +41,6 @@ impl PinnedView {
 
     /// Returns whether the view has reached its maximum age, and should be released.
     pub fn is_expired(&self) -> bool {
-        self.ticks >= TICKS_MAX
+        self.ticks >= VIEW_AGE_TICKS_MAX
     }
 }

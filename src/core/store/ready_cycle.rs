@@ -29,7 +29,7 @@ const CYCLE_LOG_BYTES_MAX: Threshold<u64> = threshold!("turn-log-bytes", 2 << 20
 const CYCLE_ROW_BYTES_MAX: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
 /// The bytes of existing rows that a ready cycle reads are also limited to `raft.batch-bytes-max` times this factor, so
 /// that a small setting keeps ready cycles short.
-const CYCLE_ROW_BYTES_FACTOR: u64 = 64;
+const CYCLE_ROW_BYTES_PER_BATCH_BYTE: u64 = 64;
 
 /// State that is carried between the phases of a ready cycle, and from one ready cycle to the next.
 #[derive(Default)]
@@ -37,12 +37,12 @@ pub(super) struct CycleState {
     /// Shards whose raft group wrote to the current batch. Empty between `advance` and the next `ready`.
     in_batch: Vec<ShardId>,
     /// Shards whose raft group wrote to the last committed batch.
-    in_last_batch: Vec<ShardId>,
+    shards_in_last_batch: Vec<ShardId>,
     /// Entries that local leaders have appended but that are not durable yet. Each item holds the batch number, the
     /// shard, and the term and index of the last entry.
-    unsynced: VecDeque<(u64, ShardId, (u64, u64))>,
+    unsynced_leader_appends: VecDeque<(u64, ShardId, (u64, u64))>,
     /// The remaining bytes of existing rows that this ready cycle may read to apply entries.
-    row_bytes_left: u64,
+    row_read_bytes_left: u64,
     /// The shard that exhausted the row read budget in the last ready cycle. The next ready cycle starts with the
     /// shards after it, so that no shard starves.
     budget_exhausted_by: Option<ShardId>,
@@ -61,12 +61,12 @@ impl Store {
             Input::Chunk(chunk) => self.step_chunk(*chunk),
             Input::ChunkAck(ack) => self.on_chunk_ack(ack),
             Input::Request { ticket, request, .. } => self.handle_request(ticket, request),
-            Input::Rescan(ticket, request) => self.rescan(ticket, *request),
+            Input::RetryDetachedScan(ticket, request) => self.rescan(ticket, *request),
             Input::StoreHeartbeatResponse(orders) => {
                 self.record_store_names(&orders.stores);
                 self.record_cluster_version(orders.version);
                 self.apply_settings(*orders.settings);
-                orders.create.into_iter().for_each(|shard| self.create_first_replica(shard));
+                orders.shards_to_create.into_iter().for_each(|shard| self.create_first_replica(shard));
                 self.jobs.recoveries.set_shards_without_quorum(orders.lost_quorum_shards);
                 orders.recover.into_iter().for_each(|recovery| self.recover(recovery));
             }
@@ -74,10 +74,10 @@ impl Store {
             Input::SplitIds { shard, ids } => self.jobs.splits.on_ids(shard, ids, &self.replicas, &mut self.cx),
             Input::RemovedByPeer(removal) => self.on_removal_from_peer(removal),
             Input::RemovedByProphet(removal) => self.on_removal(removal, None),
-            Input::OrphansServed(served) => self.cx.keys.orphans_served_elsewhere.extend(served),
-            Input::Alive { store, without, wall_clock } => self.on_alive(store, without, wall_clock),
-            Input::Fullness(store, fullness) => self.peers.full.record(store, fullness, self.peers.liveness.ticks),
-            Input::Confirm { store, confirmations } => self.queue_confirmations(store, confirmations),
+            Input::OrphanedKeysServed(served) => self.cx.keys.orphans_served_elsewhere.extend(served),
+            Input::StoreAlive { store, without, wall_clock } => self.on_alive_message(store, without, wall_clock),
+            Input::Fullness(store, fullness) => self.peers.with_full_disk.record(store, fullness, self.peers.liveness.ticks),
+            Input::LeadershipConfirmations { store, confirmations } => self.queue_confirmations(store, confirmations),
             Input::Read(result) => self.on_read_result(*result),
             Input::ConsistentSnapshot(ticket, snapshot_id, step) => {
                 self.step_consistent_snapshot(ticket, snapshot_id, *step)
@@ -89,8 +89,8 @@ impl Store {
                 }
             }
             Input::Poll(ticket, poll) => {
-                let sources = PollSources::new(&self.replicas, self.cx.tokens.last());
-                self.jobs.polls.poll(ticket, *poll, &sources, &mut self.cx);
+                let sources = PollSources::new(&self.replicas, self.cx.proposal_tokens.last());
+                self.jobs.watch_polls.poll(ticket, *poll, &sources, &mut self.cx);
             }
             Input::BoundaryOrders(orders) => orders.into_iter().for_each(|order| self.execute_boundary_order(order)),
             Input::AbsorbResponse { shard, response } => {
@@ -138,7 +138,7 @@ impl Store {
 
     /// Passes an append to its replica after it was throttled to wait for a flush. Unlike [`Self::step_raft`], this
     /// does not throttle it again.
-    pub(super) fn step_throttled(&mut self, message: RaftMessage) {
+    pub(super) fn step_throttled_append(&mut self, message: RaftMessage) {
         let inner = Message::parse_from_carllerche_bytes(&message.message)
             .expect("message was decoded before it was throttled");
         self.step_decoded(message, inner);
@@ -172,10 +172,10 @@ impl Store {
             invariant!(group.replica() == message.to.replica, "{shard}: message is addressed to another replica");
             group.record_arrival(&inner, now);
             group.step_decoded(&message, inner);
-            fork = group.fork();
+            fork = group.log_divergence();
             group.has_work()
         });
-        self.disk.fork = self.disk.fork.or(fork);
+        self.disk.log_divergence = self.disk.log_divergence.or(fork);
         // A shard with TTLs needs a ready cycle even without raft work, to check for expired keys.
         if has_work == Some(true) || self.replicas[shard].ttl.has_clock() {
             self.cx.dirty_shards.insert(shard);
@@ -187,7 +187,7 @@ impl Store {
     pub fn has_work(&self) -> bool {
         let are_writes_paused = self.jobs.consistent_snapshots.is_paused();
         !self.cx.dirty_shards.is_empty()
-            || !self.peers.confirmations.is_empty()
+            || !self.peers.read_confirmations.is_empty()
             || !self.lifecycle.pending_creations.is_empty()
             || !self.replicas.in_state(StateKind::Creating).is_empty()
             || self.replicas.removed().next().is_some()
@@ -199,7 +199,7 @@ impl Store {
             || self.jobs.merges.has_work(&self.replicas, &self.jobs.readers, are_writes_paused)
             || self.jobs.absorptions.has_work(&self.merge_key_arbiter())
             || self.jobs.ttls.has_work(&self.replicas, &self.jobs.readers)
-            || self.jobs.polls.has_work()
+            || self.jobs.watch_polls.has_work()
             || !are_writes_paused && self.jobs.locks.has_work()
             || self.jobs.consistent_snapshots.has_work(&self.replicas, &self.jobs.readers)
             || self.jobs.exports.has_work(&self.jobs.readers)
@@ -212,7 +212,7 @@ impl Store {
     /// yet.
     pub fn awaits_followers(&self) -> bool {
         self.cycle
-            .in_last_batch
+            .shards_in_last_batch
             .iter()
             .filter_map(|shard| self.replicas.group(*shard))
             .any(|group| group.awaits_followers())
@@ -264,12 +264,12 @@ impl Store {
             installed = store.advance_installations(batch)?;
             Ok(SyncMode::Deferred)
         })?;
-        self.free_keys_for_merges(batch)?;
+        self.free_ranges_for_merges(batch)?;
 
         // 4. Run the raft groups, which append and apply entries and respond to requests.
         let read_bytes_max = CYCLE_LOG_BYTES_MAX.get() / self.cx.dirty_shards.len().max(1) as u64;
-        self.cycle.row_bytes_left =
-            CYCLE_ROW_BYTES_MAX.get().min(CYCLE_ROW_BYTES_FACTOR * self.cx.config.group.batch_bytes_max.max(1));
+        self.cycle.row_read_bytes_left =
+            CYCLE_ROW_BYTES_MAX.get().min(CYCLE_ROW_BYTES_PER_BATCH_BYTE * self.cx.config.group.batch_bytes_max.max(1));
         if let Some(last) = self.cycle.budget_exhausted_by.take() {
             for shard in self.cx.dirty_shards.split_off(&ShardId(last.0 + 1)) {
                 self.run_shard(shard, read_bytes_max, batch)?;
@@ -281,7 +281,7 @@ impl Store {
 
         // 5. Send raft snapshots and exports. This follows phase 4, which starts new snapshots, and serves client
         //    reads, which have priority over exports for the response memory.
-        let failed = self.jobs.outgoing_snapshots.work(&self.cx.config, &mut self.jobs.readers, &mut self.cx.out)?;
+        let failed = self.jobs.outgoing_snapshots.read_and_send_chunks(&self.cx.config, &mut self.jobs.readers, &mut self.cx.out)?;
         self.quarantine_all(failed);
         while self.may_read_page()
             && let Some((export, pinned)) = self.jobs.exports.next_page_request()
@@ -305,8 +305,8 @@ impl Store {
 
         // 7. Report the results of the earlier phases. Read confirmations are sent after the appends, so that a
         //    follower already has the entries up to its read index.
-        let sources = PollSources::new(&self.replicas, self.cx.tokens.last());
-        self.jobs.polls.work(&sources, &mut self.cx.out);
+        let sources = PollSources::new(&self.replicas, self.cx.proposal_tokens.last());
+        self.jobs.watch_polls.respond_to_changed_polls(&sources, &mut self.cx.out);
         self.send_confirmations();
         self.reports.status.report(&self.replicas, &mut self.cx.out);
         Ok(())
@@ -322,7 +322,7 @@ impl Store {
         let Some(replica) = self.replicas.get_mut(shard) else { return Ok(()) };
         let Some(group) = replica.active_mut() else { return Ok(()) };
         group.start_direct_round(|store, request| {
-            self.peers.confirmations.outgoing.entry(store).or_default().push(request)
+            self.peers.read_confirmations.outgoing.entry(store).or_default().push(request)
         });
         if let Some(reads) = group.take_reads_if_idle() {
             if let Some(reason) = self.serve_reads(shard, reads, batch.view(), true)? {
@@ -331,7 +331,7 @@ impl Store {
             return Ok(());
         }
         group.limit_log_reads(read_bytes_max);
-        group.limit_row_reads(self.cycle.row_bytes_left);
+        group.limit_row_reads(self.cycle.row_read_bytes_left);
         group.set_has_observer(self.cx.traces_requests);
         if self.jobs.readers.is_enabled() {
             group.enable_cold_deferral();
@@ -343,10 +343,10 @@ impl Store {
         match ready {
             Ok(None) => {}
             Ok(Some(ready)) => {
-                if group.row_bytes_left() == 0 && self.cycle.row_bytes_left > 0 {
+                if group.row_read_bytes_left() == 0 && self.cycle.row_read_bytes_left > 0 {
                     self.cycle.budget_exhausted_by = Some(shard);
                 }
-                self.cycle.row_bytes_left = group.row_bytes_left();
+                self.cycle.row_read_bytes_left = group.row_read_bytes_left();
                 if group.take_route_changed() {
                     self.reports.status.mark_dirty(shard);
                 }
@@ -373,7 +373,7 @@ impl Store {
                 if let Some(miss) = log_miss {
                     self.prefetch_log(shard, miss, read_bytes_max, batch.view());
                 }
-                self.jobs.polls.mark_dirty(shard);
+                self.jobs.watch_polls.mark_dirty(shard);
                 self.handle_group_ready(shard, ready, batch)?;
             }
             Err(fault) => self.quarantine(shard, fault.0),
@@ -397,7 +397,7 @@ impl Store {
         }
         self.cx.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(to_raft_send));
         let replica = &mut self.replicas[shard];
-        if let Some(entry) = ready.last_timestamped {
+        if let Some(entry) = ready.last_timestamped_entry {
             self.jobs.ttls.set_clock(replica, entry, self.cx.now);
         }
         self.jobs.ttls.close_clock_gap(replica, &self.cx);
@@ -459,7 +459,7 @@ impl Store {
     fn handle_event(&mut self, id: ShardId, event: Event, batch: &mut Batch) -> Result<(), EngineError> {
         match event {
             Event::DescriptorChanged { shard, removed } => {
-                self.cx.keys.hold(id, &shard.range);
+                self.cx.keys.set_owner(id, &shard.range);
                 let group = self.replicas.group(id).expect("replica exists after applying an entry");
                 let is_newest = group.machine().is_some_and(|machine| machine.shard().epoch == shard.epoch);
                 let replica = group.replica();
@@ -471,7 +471,7 @@ impl Store {
             Event::Split { left, right } => self.on_split_applied(left, *right, batch),
             Event::Frozen(shard) => {
                 let replica = self.replicas.group(id).expect("replica exists after applying an entry").replica();
-                self.cx.out.trace_events.push(TraceEvent::Frozen { replica, shard });
+                self.cx.out.trace_events.push(TraceEvent::ShardFrozen { replica, shard });
                 Ok(())
             }
             Event::Absorbed { left, right, revision } => {
@@ -497,7 +497,7 @@ impl Store {
         }
         self.assert_invariants(&written_shards);
         self.continue_tombstone_sweeps();
-        self.cycle.in_last_batch = written_shards;
+        self.cycle.shards_in_last_batch = written_shards;
         sends
     }
 
@@ -509,14 +509,14 @@ impl Store {
     pub fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
         for &shard in &self.cycle.in_batch {
             let own_entries = self.replicas.group_mut(shard).and_then(Group::on_written_unsynced);
-            self.cycle.unsynced.extend(own_entries.map(|last| (batch, shard, last)));
+            self.cycle.unsynced_leader_appends.extend(own_entries.map(|last| (batch, shard, last)));
         }
         self.advance()
     }
 
     /// Notifies the store that all batches up to and including number `batch` are durable.
     pub fn synced(&mut self, batch: u64) {
-        while let Some((_, shard, last)) = self.cycle.unsynced.pop_front_if(|(number, ..)| *number <= batch) {
+        while let Some((_, shard, last)) = self.cycle.unsynced_leader_appends.pop_front_if(|(number, ..)| *number <= batch) {
             if self.with_group(shard, |group| group.on_synced(last)) == Some(true) {
                 self.cx.dirty_shards.insert(shard);
             }

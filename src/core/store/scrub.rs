@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use super::{keyspace::garbage::Garbage, lifecycle::replica::Installing};
+use super::{keyspace::garbage::Garbage, lifecycle::replica::SnapshotInstallRecord};
 use crate::{
     engine::{EngineError, Table, View, group_key, shard_of},
     planted,
@@ -28,7 +28,7 @@ pub struct StoredReplica {
     /// The index of the last applied log entry.
     pub applied: u64,
     /// The index of the last entry that was truncated from the log.
-    pub truncated: u64,
+    pub truncated_index: u64,
     stats: ShardStats,
 }
 
@@ -42,7 +42,7 @@ impl StoredReplica {
         Ok(row.zip(machine).map(|(row, machine)| StoredReplica {
             shard: machine.shard().clone(),
             applied: row.applied,
-            truncated: row.truncated,
+            truncated_index: row.truncated_index,
             stats: machine.stats(),
         }))
     }
@@ -53,23 +53,23 @@ impl StoredReplica {
         if let Some(replica) = StoredReplica::read(view, shard)? {
             return Ok(replica.applied);
         }
-        let is_merged = view.get(Table::Tombstone, &group_key(shard))?.is_some() && Self::owner(view, key)?.is_some();
+        let is_merged = view.get(Table::Tombstone, &group_key(shard))?.is_some() && Self::shard_containing_key(view, key)?.is_some();
         Ok(if is_merged { u64::MAX } else { 0 })
     }
 
     /// Returns the shard whose log this store must apply to obtain the row of `key`. Usually that is `shard`. If the
     /// store has neither a replica nor a tombstone of `shard`, it has not applied the split that creates it, so the
     /// parent shard is returned.
-    pub fn shard_to_follow(view: &View, shard: ShardId, key: &[u8]) -> Result<ShardId, EngineError> {
+    pub fn shard_or_unsplit_parent(view: &View, shard: ShardId, key: &[u8]) -> Result<ShardId, EngineError> {
         let is_known = |table| view.get(table, &group_key(shard)).map(|row| row.is_some());
         if is_known(Table::Group)? || is_known(Table::Tombstone)? {
             return Ok(shard);
         }
         // A shard has a higher id than the parent from which it was split.
-        Ok(Self::owner(view, key)?.map_or(shard, |owner| owner.min(shard)))
+        Ok(Self::shard_containing_key(view, key)?.map_or(shard, |owner| owner.min(shard)))
     }
 
-    fn owner(view: &View, key: &[u8]) -> Result<Option<ShardId>, EngineError> {
+    fn shard_containing_key(view: &View, key: &[u8]) -> Result<Option<ShardId>, EngineError> {
         let mut replicas = stored_replicas(view)?.into_iter();
         Ok(replicas.find(|replica| replica.shard.range.contains(key)).map(|replica| replica.shard.id))
     }
@@ -91,7 +91,7 @@ pub fn incoming_snapshot_ranges(view: &View) -> Result<Vec<KeyRange>, EngineErro
     let mut ranges = Garbage::unfinished_snapshot_ranges(view)?;
     for row in view.scan(Table::Install, &[], &[])? {
         // Skip a record that cannot be decoded. Its replica is quarantined.
-        ranges.extend(decode::<Installing>(&row?.1).ok().and_then(|installing| installing.header.range));
+        ranges.extend(decode::<SnapshotInstallRecord>(&row?.1).ok().and_then(|installing| installing.header.range));
     }
     Ok(ranges)
 }
@@ -106,7 +106,7 @@ pub struct Scrub {
     /// The unread key ranges of the snapshots that were in progress when the scrub began.
     incoming_ranges: Vec<KeyRange>,
     /// The other tables that remain to be read, and the next key to read in the first of them.
-    tables: (VecDeque<Table>, Vec<u8>),
+    remaining_tables: (VecDeque<Table>, Vec<u8>),
     /// The total size of the keys and values of all replicas when the scrub began, in bytes.
     pub bytes_total: u64,
     /// The number of replicas when the scrub began.
@@ -139,7 +139,7 @@ impl Scrub {
         let all = stored_replicas(view)?;
         let bytes_total = all.iter().map(|replica| replica.stats.bytes).sum();
         let replicas = all.len();
-        Ok(Scrub { next_key: Some(from), tables: (tables, Vec::new()), bytes_total, replicas, ..Scrub::for_tables() })
+        Ok(Scrub { next_key: Some(from), remaining_tables: (tables, Vec::new()), bytes_total, replicas, ..Scrub::for_tables() })
     }
 
     /// Adds the [`incoming_snapshot_ranges`] of `view` to the scrub. Otherwise, a snapshot that finishes after the
@@ -156,7 +156,7 @@ impl Scrub {
             remaining: VecDeque::new(),
             current: None,
             incoming_ranges: Vec::new(),
-            tables: (Table::ALL.iter().copied().collect(), Vec::new()),
+            remaining_tables: (Table::ALL.iter().copied().collect(), Vec::new()),
             bytes_total: 0,
             replicas: 0,
         }
@@ -164,7 +164,7 @@ impl Scrub {
 
     /// Returns whether the scrub has read everything.
     pub fn is_done(&self) -> bool {
-        self.next_key.is_none() && self.tables.0.is_empty()
+        self.next_key.is_none() && self.remaining_tables.0.is_empty()
     }
 
     /// Returns the key at which the scrub will resume, if it is between two replicas. The scrub holds no view at that
@@ -179,7 +179,7 @@ impl Scrub {
             self.current = self.next_replica(&view)?;
         }
         let Some(mut reading) = self.current.take() else {
-            return self.read_other_rows(&view, bytes_max).map(|()| ScrubStep::default());
+            return self.read_non_replica_rows(&view, bytes_max).map(|()| ScrubStep::default());
         };
         let (bytes, is_done) = read_rows(&reading.view, &mut reading.unread_range, &mut reading.stats, bytes_max)?;
         if !is_done {
@@ -215,7 +215,7 @@ impl Scrub {
         Ok(Some(ReplicaScan { view: view.clone(), replica, unread_range, stats }))
     }
 
-    fn read_other_rows(&mut self, view: &View, mut bytes_left: u64) -> Result<(), EngineError> {
+    fn read_non_replica_rows(&mut self, view: &View, mut bytes_left: u64) -> Result<(), EngineError> {
         if let Some(mut rest) = self.incoming_ranges.pop() {
             probe!(Corruption, "a scrub reads the rows of an arriving snapshot");
             let (_, is_done) = read_rows(view, &mut rest, &mut None, bytes_left)?;
@@ -224,18 +224,18 @@ impl Scrub {
             }
             return Ok(());
         }
-        while let Some(&table) = self.tables.0.front() {
+        while let Some(&table) = self.remaining_tables.0.front() {
             // Skip long values. A snapshot's receiver will soon read its staged values anyway.
-            for row in view.scan_previews(table, &self.tables.1, &[])? {
+            for row in view.scan_previews(table, &self.remaining_tables.1, &[])? {
                 let (key, row) = row?;
                 if bytes_left == 0 {
-                    self.tables.1 = key;
+                    self.remaining_tables.1 = key;
                     return Ok(());
                 }
                 bytes_left = bytes_left.saturating_sub(ROW_OVERHEAD_BYTES + (key.len() + row.bytes()) as u64);
             }
-            self.tables.0.pop_front();
-            self.tables.1.clear();
+            self.remaining_tables.0.pop_front();
+            self.remaining_tables.1.clear();
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ impl ReportedStatus {
     }
 
     /// Records that a replica was quarantined, or that a quarantined replica was destroyed.
-    pub fn quarantine_changed(&mut self) {
+    pub fn mark_quarantine_changed(&mut self) {
         self.has_quarantine_changed = true;
     }
 

@@ -9,11 +9,11 @@ use crate::types::ShardId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proposer {
     Expiry,
-    Clock,
+    ClockUpdate,
     Split,
-    Freeze,
+    FreezeForMerge,
     ConfirmMerge,
-    Sweep,
+    TombstoneSweep,
 }
 
 /// Issues unique tokens for proposals and reads, and tracks which job made each internal proposal.
@@ -53,7 +53,7 @@ impl Tokens {
     }
 
     /// Returns the shard of each pending proposal of `proposer`.
-    pub fn pending(&self, proposer: Proposer) -> impl Iterator<Item = ShardId> {
+    pub fn shards_awaiting_outcome(&self, proposer: Proposer) -> impl Iterator<Item = ShardId> {
         self.proposers.values().filter(move |(_, own)| *own == proposer).map(|(shard, _)| *shard)
     }
 
@@ -75,13 +75,13 @@ mod tests {
     #[test]
     fn proposer_is_returned_once_unless_replica_is_gone() {
         let mut tokens = Tokens::default();
-        let [split, lost, _] = [(1, Proposer::Split), (2, Proposer::Sweep), (3, Proposer::Sweep)].map(|(shard, by)| {
+        let [split, lost, _] = [(1, Proposer::Split), (2, Proposer::TombstoneSweep), (3, Proposer::TombstoneSweep)].map(|(shard, by)| {
             let token = tokens.issue();
             tokens.assign(token, ShardId(shard), by);
             token
         });
         tokens.remove_shard(ShardId(2));
-        assert!(tokens.pending(Proposer::Sweep).eq([ShardId(3)]));
+        assert!(tokens.shards_awaiting_outcome(Proposer::TombstoneSweep).eq([ShardId(3)]));
         assert_eq!(tokens.take(split), Some((ShardId(1), Proposer::Split)));
         assert_eq!([tokens.take(split), tokens.take(lost)], [None, None]);
     }

@@ -27,7 +27,7 @@ const LEASE_CONCURRENCY: usize = 32;
 
 /// The TTL, in seconds, for a lease that expired at the source during the import. The copy then expires too, together
 /// with its keys.
-const EXPIRED_TTL: i64 = 2;
+const EXPIRED_LEASE_TTL_SECONDS: i64 = 2;
 
 /// The revision and leases of the source at the start of the import. Leases are tracked separately, because granting
 /// one does not raise the revision.
@@ -76,7 +76,7 @@ pub(super) async fn import(keyspaces: &Keyspaces<'_>, name: &str, from: Endpoint
     let copied = async {
         copy_leases(&source, &state, &mut closed).await?;
         let keys = copy_keys(&source, &state, keyspaces, name, &mut closed).await?;
-        let expire = |id| (closed.rows.lease(id), Some(lease_value(id, EXPIRED_TTL)));
+        let expire = |id| (closed.rows.lease(id), Some(lease_value(id, EXPIRED_LEASE_TTL_SECONDS)));
         let expired = Vec::from_iter(state.removed_leases(&source).await?.into_iter().map(expire));
         closed.write(&expired).await?;
         closed.open(Head { revision, compacted: revision, applied: revision, ..Head::default() }, Vec::new()).await?;
@@ -92,7 +92,7 @@ pub(super) async fn import(keyspaces: &Keyspaces<'_>, name: &str, from: Endpoint
 async fn copy_leases(source: &Source, state: &SourceState, closed: &mut Closed<'_>) -> Result<(), Failure> {
     let rows = &closed.rows;
     let row = |id: i64| async move {
-        let ttl = source.granted_ttl(id).await?.unwrap_or(EXPIRED_TTL);
+        let ttl = source.granted_ttl(id).await?.unwrap_or(EXPIRED_LEASE_TTL_SECONDS);
         Ok::<_, Failure>((rows.lease(id), Some(lease_value(id, ttl))))
     };
     let changes: Vec<_> =
@@ -132,7 +132,7 @@ async fn copy_keys(
                 return Err(Failure::Invalid(format!("the key {reason}")));
             }
             bytes += pair_bytes;
-            changes.push((closed.rows.current(&kv.key), Some(current_value(kv))));
+            changes.push((closed.rows.current_value_key(&kv.key), Some(current_value(kv))));
         }
         for kv in kvs.iter().filter(|kv| kv.lease != 0) {
             if !state.leases.contains(&kv.lease) {

@@ -255,7 +255,7 @@ impl<'a> Continuous<'a> {
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
         // After a signal all reads fail, which makes the files seem to be missing.
-        let is_lost = is_lost && interrupt::check().is_ok();
+        let is_lost = is_lost && interrupt::fail_if_interrupted().is_ok();
         if is_lost {
             warn(&"files of the backup are missing, so it begins anew");
         }

@@ -177,7 +177,7 @@ impl Storage for Storages {
     }
 
     fn read_piece(&self, path: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
-        let read = interrupt::check().and_then(|()| match has_rows(path) {
+        let read = interrupt::fail_if_interrupted().and_then(|()| match has_rows(path) {
             true => self.formats.read(self.of(path), path, offset, bytes),
             false => self.of(path).read_piece(path, offset, bytes),
         });

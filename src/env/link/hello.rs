@@ -89,7 +89,7 @@ pub enum LinkRefusal {
     #[error("{node} connected to itself as {newer} and {incarnation}: the lower one is an old copy of the data folder")]
     Superseded { node: NodeToken, incarnation: Incarnation, newer: Incarnation },
     #[error("this socket does not serve {0:?} connections: an address and its use do not match")]
-    Channel(Channel),
+    WrongChannel(Channel),
     #[error("received a message before the handshake")]
     NoHello,
     #[error("the peer changed its identity or channel after the handshake")]
@@ -115,7 +115,7 @@ pub fn check_hello(ours: &Identity, theirs: &Hello, channels: &[Channel]) -> Res
     }
     check_same_cluster(ours, identity)?;
     if !channels.contains(channel) {
-        return Err(LinkRefusal::Channel(*channel));
+        return Err(LinkRefusal::WrongChannel(*channel));
     }
     check_not_own_copy(ours, identity)
 }

@@ -260,7 +260,7 @@ fn the_hello_decides_whether_a_peer_is_accepted() {
     assert_matches!(check(OURS, identity(1, 9, 3)), Err(LinkRefusal::OldIncarnation { .. }));
     let hello = Hello::new(THEIRS, Channel::Raft);
     let refused = super::check_hello(&OURS, &hello, &[Channel::Client]);
-    assert_eq!(refused, Err(LinkRefusal::Channel(Channel::Raft)));
+    assert_eq!(refused, Err(LinkRefusal::WrongChannel(Channel::Raft)));
 }
 
 #[test]

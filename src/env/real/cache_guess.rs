@@ -9,24 +9,24 @@ use std::{
 /// A read counts as cached if it takes at most this long, plus one nanosecond per byte.
 const CACHED_LATENCY_MAX: Duration = Duration::from_micros(60);
 /// The number of consecutive fast reads after which a file counts as cached again.
-const FAST_READS_TO_WARM: u32 = 64;
+const FAST_READS_UNTIL_CACHED: u32 = 64;
 
 /// Estimates from read latencies whether one file is in the page cache.
 #[derive(Debug, Default)]
 pub(super) struct CacheGuess {
-    is_enabled: AtomicBool,
+    PageCacheEstimator: AtomicBool,
     /// The number of fast reads still needed before the file counts as cached.
     fast_reads_needed: AtomicU32,
 }
 
 impl CacheGuess {
     pub fn is_enabled(&self) -> bool {
-        self.is_enabled.load(Relaxed)
+        self.PageCacheEstimator.load(Relaxed)
     }
 
     /// Enables latency-based guessing, once the file system turns out not to support non-blocking reads.
     pub fn enable(&self) {
-        self.is_enabled.store(true, Relaxed);
+        self.PageCacheEstimator.store(true, Relaxed);
     }
 
     pub fn is_cold(&self) -> bool {
@@ -47,7 +47,7 @@ impl CacheGuess {
 
     fn record_latency(&self, bytes: usize, took: Duration) {
         if took > CACHED_LATENCY_MAX + Duration::from_nanos(bytes as u64) {
-            self.fast_reads_needed.store(FAST_READS_TO_WARM, Relaxed);
+            self.fast_reads_needed.store(FAST_READS_UNTIL_CACHED, Relaxed);
         } else {
             let _ = self.fast_reads_needed.try_update(Relaxed, Relaxed, |left| left.checked_sub(1));
         }
@@ -65,7 +65,7 @@ mod tests {
         guess.record_latency(1 << 20, micros(500));
         assert!(!guess.is_cold(), "a large read is slow even from the page cache");
         guess.record_latency(4096, micros(500));
-        (1..FAST_READS_TO_WARM).for_each(|_| guess.record_latency(4096, micros(2)));
+        (1..FAST_READS_UNTIL_CACHED).for_each(|_| guess.record_latency(4096, micros(2)));
         assert!(guess.is_cold());
         guess.record_latency(4096, micros(2));
         assert!(!guess.is_cold());

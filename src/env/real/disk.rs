@@ -115,7 +115,7 @@ impl Disk for RealDisk {
     /// empty file. Files created by older builds and files in copied directories lack the attribute.
     fn disable_copy_on_write(&self, path: &Path) -> io::Result<()> {
         // Ignore errors from this check. The caller will hit them again when it opens the file.
-        if !fs::File::open(path).is_ok_and(|file| os::lacks_no_copy_on_write(&file) == Ok(true)) {
+        if !fs::File::open(path).is_ok_and(|file| os::is_btrfs_copy_on_write(&file) == Ok(true)) {
             return Ok(());
         }
         let path = fs::canonicalize(path).map_err(|error| path_error("find", path, error))?;

@@ -16,11 +16,11 @@ use tokio::{
 use crate::{PortKind, link::put_refusal};
 
 /// How long to wait for a rejected client's first bytes, and then again for it to read the reason and disconnect.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+const DRAIN_BEFORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of bytes that are read and discarded from a rejected client.
-const LINGER_BYTES_MAX: u64 = 4 << 20;
+const DRAIN_BEFORE_CLOSE_BYTES_MAX: u64 = 4 << 20;
 /// Limits how many rejected connections this process keeps open at a time, since each holds a file descriptor.
-static LINGER_PERMITS: Semaphore = Semaphore::const_new(16);
+static REJECTED_CONNECTION_PERMITS: Semaphore = Semaphore::const_new(16);
 
 /// A connection is refused because of its source address. Holds the message that is sent to the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -43,7 +43,7 @@ pub trait CallerFilter: fmt::Debug + Send + Sync {
 pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: PortKind) {
     log::warn!("a connection is refused: {reason}");
     let refusal = protocol.refusal(reason);
-    let Ok(permit) = LINGER_PERMITS.try_acquire() else {
+    let Ok(permit) = REJECTED_CONNECTION_PERMITS.try_acquire() else {
         // Too many rejected connections are still open, so write the reason and close without waiting. The socket is
         // non-blocking, and the whole refusal fits into its empty send buffer.
         let _ = stream.into_std().and_then(|mut stream| stream.write_all(&refusal));
@@ -51,15 +51,15 @@ pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: PortKind) {
     };
     tokio::spawn(async move {
         // Wait for the request first, since HTTP clients discard a response that arrives before they have sent it.
-        let _ = timeout(LINGER_TIMEOUT, stream.read(&mut [0])).await;
+        let _ = timeout(DRAIN_BEFORE_CLOSE_TIMEOUT, stream.read(&mut [0])).await;
         let send_and_drain = async {
             stream.write_all(&refusal).await?;
             stream.shutdown().await?;
             // Drain the socket. Closing it with unread data sends a TCP reset, which could make the client lose the
             // refusal.
-            copy(&mut stream.take(LINGER_BYTES_MAX), &mut sink()).await
+            copy(&mut stream.take(DRAIN_BEFORE_CLOSE_BYTES_MAX), &mut sink()).await
         };
-        let _ = timeout(LINGER_TIMEOUT, send_and_drain).await;
+        let _ = timeout(DRAIN_BEFORE_CLOSE_TIMEOUT, send_and_drain).await;
         drop(permit);
     });
 }

@@ -70,7 +70,7 @@ mod linux {
     }
 
     /// Returns whether the file is on btrfs and lacks the attribute that [`set_no_copy_on_write`] sets.
-    pub fn lacks_no_copy_on_write(file: &File) -> Result<bool> {
+    pub fn is_btrfs_copy_on_write(file: &File) -> Result<bool> {
         Ok(fstatfs(file)?.f_type as u32 == BTRFS_SUPER_MAGIC && !ioctl_getflags(file)?.contains(IFlags::NOCOW))
     }
 
@@ -194,7 +194,7 @@ mod tests {
             advise_reading,
             advise_random_reads,
             punch_hole,
-            lacks_no_copy_on_write,
+            is_btrfs_copy_on_write,
             set_no_copy_on_write,
             set_ack_timeout,
             route_socket,

@@ -29,7 +29,7 @@ type SharedOverlay = Arc<Mutex<FileOverlay>>;
 struct FileOverlay {
     base: Option<RealFile>,
     /// The length of the prefix of the underlying file that is still visible. Truncation reduces it.
-    base_len: u64,
+    visible_base_file_len: u64,
     len: u64,
     pages: BTreeMap<u64, Vec<u8>>,
 }
@@ -56,7 +56,7 @@ impl ReadOnlyDisk {
         let base_file = open(OpenOptions::new().read(true), path)?;
         let len = base_file.len()?;
         let content =
-            Arc::new(Mutex::new(FileOverlay { base: Some(base_file), base_len: len, len, pages: BTreeMap::new() }));
+            Arc::new(Mutex::new(FileOverlay { base: Some(base_file), visible_base_file_len: len, len, pages: BTreeMap::new() }));
         files.insert(path.to_owned(), Some(content.clone()));
         Ok(content)
     }
@@ -121,7 +121,7 @@ impl Disk for ReadOnlyDisk {
 impl FileOverlay {
     /// Fills `out` from the underlying file, padding with zeros beyond its visible length.
     fn read_base(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let visible_len = self.base_len.saturating_sub(offset).min(out.len() as u64) as usize;
+        let visible_len = self.visible_base_file_len.saturating_sub(offset).min(out.len() as u64) as usize;
         let (read, zeros) = out.split_at_mut(visible_len);
         zeros.fill(0);
         match &self.base {
@@ -159,7 +159,7 @@ impl FileOverlay {
     }
 
     fn set_len(&mut self, len: u64) {
-        (self.len, self.base_len) = (len, self.base_len.min(len));
+        (self.len, self.visible_base_file_len) = (len, self.visible_base_file_len.min(len));
         self.pages.retain(|number, _| number * PAGE_BYTES < len);
         if let Some(page) = self.pages.get_mut(&(len / PAGE_BYTES)) {
             page[(len % PAGE_BYTES) as usize..].fill(0);

@@ -56,7 +56,7 @@ struct TlsHandshake {
     outcome: Pin<Box<dyn Future<Output = io::Result<TlsStream<TcpStream>>> + Send>>,
     /// The wakers of the reading and writing tasks. Both are kept because the socket wakes only the task that polled
     /// last.
-    waiting: Vec<Waker>,
+    wakers: Vec<Waker>,
 }
 
 impl fmt::Debug for TlsHandshake {
@@ -121,7 +121,7 @@ impl RealStream {
         let outcome = async move { timeout(HANDSHAKE_TIMEOUT, finish_handshake(accept)).await? };
         Self {
             verifier,
-            ..Self::new(StreamState::Handshaking(TlsHandshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
+            ..Self::new(StreamState::Handshaking(TlsHandshake { outcome: Box::pin(outcome), wakers: Vec::new() }))
         }
     }
 
@@ -165,7 +165,7 @@ impl RealStream {
 
     /// Drives a pending handshake, and returns the underlying stream once it is complete.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
-        if let StreamState::Handshaking(TlsHandshake { outcome, waiting }) = &mut self.transport {
+        if let StreamState::Handshaking(TlsHandshake { outcome, wakers: waiting }) = &mut self.transport {
             if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
                 waiting.push(context.waker().clone());
             }

@@ -58,7 +58,7 @@ async fn serve(slot: ConnectionSlot, listen: Arc<ListenAddress>, stream: Box<dyn
         Err(end) => end,
     };
     match end {
-        ConnectionEnd::Verdict(peer, close_reason) => {
+        ConnectionEnd::ClosedByProtocol(peer, close_reason) => {
             let address = format!("{}, from {from}", listen.address);
             shared.report_refused(peer, &address, &listen.channels, &close_reason).await;
         }
@@ -85,9 +85,9 @@ impl ConnectionSlot {
         let number = shared.last_accepted_id.fetch_add(1, Ordering::Relaxed) + 1;
         let outbox = Arc::new(Outbox::new(shared.limits));
         accepted.insert(number, outbox.clone());
-        shared.write_connections.fetch_add(carries_writes.into(), Ordering::Relaxed);
+        shared.open_write_connections.fetch_add(carries_writes.into(), Ordering::Relaxed);
         invariant!(
-            shared.write_connections.load(Ordering::Relaxed) <= accepted.len() as u64,
+            shared.open_write_connections.load(Ordering::Relaxed) <= accepted.len() as u64,
             "more write connections counted than connections are open"
         );
         Some(Self { shared: shared.clone(), number, outbox, carries_writes })
@@ -97,6 +97,6 @@ impl ConnectionSlot {
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         lock(&self.shared.accepted).remove(&self.number);
-        self.shared.write_connections.fetch_sub(self.carries_writes.into(), Ordering::Relaxed);
+        self.shared.open_write_connections.fetch_sub(self.carries_writes.into(), Ordering::Relaxed);
     }
 }

@@ -31,9 +31,9 @@ const WRITE_BYTES: Threshold<usize> = threshold!("link-write-bytes", 256 << 10);
 
 /// How long this side keeps reading after it has sent a refusal, waiting for the peer to close. Closing a socket with
 /// unread data sends a TCP reset, which could make the peer lose the refusal.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+const DRAIN_BEFORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of bytes that are read and discarded after telling a peer that its connection is rejected.
-const LINGER_BYTES_MAX: u64 = 1 << 20;
+const DRAIN_BEFORE_CLOSE_BYTES_MAX: u64 = 1 << 20;
 
 /// How long a stopping node waits for the responses to the writes that it has accepted. This is the default request
 /// deadline, after which the caller has given up. The caller's later requests are stalled in the meantime.
@@ -49,7 +49,7 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) enum ConnectionEnd {
     /// The link protocol closed the connection, usually because one side rejected the other. Includes the peer's
     /// identity, if known.
-    Verdict(Option<Identity>, CloseReason),
+    ClosedByProtocol(Option<Identity>, CloseReason),
     /// The connection could not be established or was lost, for the given reason.
     Broken(String),
 }
@@ -121,7 +121,7 @@ impl Connection {
         };
         let handshake_result =
             within(&shared.env, HELLO_TIMEOUT, handshake).await.unwrap_or_else(|| Err(timeout_error()));
-        if let Err(end @ ConnectionEnd::Verdict(Some(peer), CloseReason::RejectPeer(link::LinkRefusal::Cluster { .. }))) =
+        if let Err(end @ ConnectionEnd::ClosedByProtocol(Some(peer), CloseReason::RejectPeer(link::LinkRefusal::Cluster { .. }))) =
             &handshake_result
             && channels == [Channel::Member]
             && lock(&shared.cluster_to_inspect).take_if(|cluster| *cluster == peer.cluster).is_some()
@@ -188,15 +188,15 @@ impl Connection {
                 // Poll the writer before the reader. The writer yields when the socket is full, whereas a busy reader
                 // could starve it. If the writer fails, keep reading briefly, since the peer may have sent the reason.
                 end = writer.run(shared, peer, outbox, writes) => {
-                    within(&shared.env, LINGER_TIMEOUT, reading).await.unwrap_or(end)
+                    within(&shared.env, DRAIN_BEFORE_CLOSE_TIMEOUT, reading).await.unwrap_or(end)
                 }
                 end = &mut reading => end,
             }
         };
-        if let ConnectionEnd::Verdict(_, close_reason @ CloseReason::PeerShutdown(goodbye)) = &end {
+        if let ConnectionEnd::ClosedByProtocol(_, close_reason @ CloseReason::PeerShutdown(goodbye)) = &end {
             let calls = writes.not_accepted(*goodbye);
             probe!(Routing, !calls.is_empty(), "a node that stops has not taken a write that was sent to it");
-            shared.report(NetworkEvent::NotAccepted { calls }).await;
+            shared.report(NetworkEvent::RequestsNotAccepted { calls }).await;
             return ConnectionEnd::Broken(close_reason.to_string());
         }
         writer.send_refusal(shared, &mut reader, &end).await;
@@ -298,7 +298,7 @@ impl NetworkState {
     /// Decodes the next event of `link`, validating it against this node's current identity.
     fn next_event(&self, link: &mut Link) -> Result<Option<LinkEvent>, ConnectionEnd> {
         let event = link.next(&self.identity.get());
-        event.map_err(|reason| ConnectionEnd::Verdict(link.claimed_identity(), reason))
+        event.map_err(|reason| ConnectionEnd::ClosedByProtocol(link.claimed_identity(), reason))
     }
 }
 
@@ -321,7 +321,7 @@ impl FrameWriter {
         writes: &WriteTracker,
     ) -> ConnectionEnd {
         loop {
-            outbox.filled().await;
+            outbox.wait_for_message_or_close().await;
             // Yield so that more messages can join the batch. Otherwise each forwarded request would cost a system call
             // on both nodes.
             shared.env.yield_now().await;
@@ -347,7 +347,7 @@ impl FrameWriter {
     fn encode_envelopes(&mut self, shared: &NetworkState, peer: Identity, bodies: Vec<Body>, writes: &WriteTracker) {
         let hello = Hello::for_node(&shared.identity, self.hello.channel);
         let ours = hello.identity;
-        let durable = shared.identity.durable();
+        let durable = shared.identity.announced_batch_count();
         if hello != self.hello {
             self.hello = hello;
             link::put_hello(&mut self.frames, &self.hello);
@@ -378,7 +378,7 @@ impl FrameWriter {
         reader: &mut ReadHalf<Box<dyn ByteStream>>,
         end: &ConnectionEnd,
     ) {
-        let ConnectionEnd::Verdict(_, CloseReason::RejectPeer(refusal)) = end else { return };
+        let ConnectionEnd::ClosedByProtocol(_, CloseReason::RejectPeer(refusal)) = end else { return };
         if self.has_partial_frame {
             return;
         }
@@ -387,9 +387,9 @@ impl FrameWriter {
             link::put_refusal(&mut self.frames, &refusal.to_string());
             self.write().await?;
             self.stream.shutdown().await?;
-            tokio::io::copy(&mut reader.take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
+            tokio::io::copy(&mut reader.take(DRAIN_BEFORE_CLOSE_BYTES_MAX), &mut tokio::io::sink()).await
         };
-        if within(&shared.env, LINGER_TIMEOUT, send_and_drain).await.is_none() {
+        if within(&shared.env, DRAIN_BEFORE_CLOSE_TIMEOUT, send_and_drain).await.is_none() {
             log::debug!(%refusal, "rejected peer did not close the connection in time");
         }
     }

@@ -77,7 +77,7 @@ impl Dialer {
     /// Waits for an envelope to be queued and returns true. Returns false if the peer was removed for being idle.
     async fn wait_for_envelope(&self) -> bool {
         loop {
-            if within(&self.shared.env, IDLE_TIMEOUT, self.outbox.filled()).await.is_some() {
+            if within(&self.shared.env, IDLE_TIMEOUT, self.outbox.wait_for_message_or_close()).await.is_some() {
                 return true;
             }
             if self.remove_if_idle() {
@@ -108,7 +108,7 @@ impl Dialer {
 
     fn record_failure(&self, end: &ConnectionEnd) {
         let reason = match end {
-            ConnectionEnd::Verdict(_, close_reason) => self.shared.explain(close_reason),
+            ConnectionEnd::ClosedByProtocol(_, close_reason) => self.shared.explain(close_reason),
             ConnectionEnd::Broken(reason) => reason.clone(),
         };
         lock(&self.shared.failures).record_failure(self.shared.env.now(), self.channel, &self.address, reason);
@@ -137,7 +137,7 @@ impl Dialer {
             self.shared.report(event).await;
         }
         match end {
-            ConnectionEnd::Verdict(peer, close_reason) => {
+            ConnectionEnd::ClosedByProtocol(peer, close_reason) => {
                 self.shared.report_refused(peer, &self.address, &[], &close_reason).await
             }
             ConnectionEnd::Broken(reason) => {

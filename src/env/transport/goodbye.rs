@@ -17,7 +17,7 @@ use super::lock;
 use crate::SentWrites;
 
 /// The maximum number of writes that each end of a connection tracks. The outcome of an older write stays unknown.
-const WRITES_MAX: usize = 4096;
+const TRACKED_WRITES_MAX: usize = 4096;
 
 /// Tracks the write requests sent and received on one connection.
 #[derive(Default)]
@@ -28,7 +28,7 @@ struct WriteTrackerState {
     /// The most recent writes that this side has sent, as envelope sequence number and call id.
     sent: VecDeque<(u64, CallId)>,
     /// The highest call id that was evicted from `sent`.
-    evicted_max: CallId,
+    highest_evicted_call_id: CallId,
     /// The writes that this side has accepted but not yet responded to.
     pending: BTreeSet<CallId>,
     /// The sequence number of the last accepted envelope.
@@ -48,8 +48,8 @@ impl WriteTracker {
         if let Body::Response { call, .. } = body {
             lock(&self.0).pending.remove(call);
         } else if let Some(call) = write_call_id(body) {
-            let WriteTrackerState { sent, evicted_max, .. } = &mut *lock(&self.0);
-            if sent.len() == WRITES_MAX
+            let WriteTrackerState { sent, highest_evicted_call_id: evicted_max, .. } = &mut *lock(&self.0);
+            if sent.len() == TRACKED_WRITES_MAX
                 && let Some((_, oldest)) = sent.pop_front()
             {
                 *evicted_max = oldest.max(*evicted_max);
@@ -68,7 +68,7 @@ impl WriteTracker {
         }
         state.last_accepted_seq = seq;
         state.pending.extend(write_call_id(body));
-        if state.pending.len() > WRITES_MAX {
+        if state.pending.len() > TRACKED_WRITES_MAX {
             state.pending.pop_first();
         }
         true
@@ -93,7 +93,7 @@ impl WriteTracker {
     /// Returns the writes that this side has sent.
     pub fn sent(&self) -> SentWrites {
         let state = lock(&self.0);
-        SentWrites { recent: state.sent.iter().map(|(_, call)| *call).collect(), evicted_max: state.evicted_max }
+        SentWrites { recent: state.sent.iter().map(|(_, call)| *call).collect(), highest_evicted_call: state.highest_evicted_call_id }
     }
 
     /// Returns the call ids of the sent writes that the peer did not accept, according to its goodbye.

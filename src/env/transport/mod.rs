@@ -73,7 +73,7 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Clone)]
 pub struct Transport {
     shared: Arc<NetworkState>,
-    allowed: AllowList,
+    allow_list: AllowList,
     /// Held only by the clones of this transport. Dropping the last one stops all background tasks.
     _alive: Arc<SignalSender>,
 }
@@ -90,7 +90,7 @@ struct NetworkState {
     accepted: Mutex<BTreeMap<u64, Arc<Outbox>>>,
     last_accepted_id: AtomicU64,
     /// The number of open inbound connections that may carry writes.
-    write_connections: AtomicU64,
+    open_write_connections: AtomicU64,
     /// Raised by [`Transport::leave`], when the node starts to shut down.
     shutting_down: SignalSender,
     /// The foreign cluster whose next connection is inspected before it is rejected, see
@@ -99,7 +99,7 @@ struct NetworkState {
     failures: Mutex<FailureTable>,
     events: mpsc::Sender<NetworkEvent>,
     /// Buffers `Dropped` events for a task that forwards them to `events`, since `send` must not block on that queue.
-    dropped: mpsc::Sender<NetworkEvent>,
+    dropped_message_events: mpsc::Sender<NetworkEvent>,
     /// Raised when the last clone of the [`Transport`] is dropped.
     stopped: Signal,
 }
@@ -125,12 +125,12 @@ impl Transport {
             dialled: Mutex::default(),
             accepted: Mutex::default(),
             last_accepted_id: AtomicU64::new(0),
-            write_connections: AtomicU64::new(0),
+            open_write_connections: AtomicU64::new(0),
             shutting_down: SignalSender::new(),
             cluster_to_inspect: Mutex::default(),
             failures: Mutex::default(),
             events,
-            dropped,
+            dropped_message_events: dropped,
             stopped: keep_alive.signal(),
         });
         shared.spawn("dropped envelopes", forward_dropped_events(shared.clone(), dropped_out));
@@ -141,12 +141,12 @@ impl Transport {
             Some(simulator) => simulator.intercept(shared.identity.clone(), events_out),
             None => events_out,
         };
-        Ok((Self { shared, allowed: AllowList::default(), _alive: Arc::new(keep_alive) }, events))
+        Ok((Self { shared, allow_list: AllowList::default(), _alive: Arc::new(keep_alive) }, events))
     }
 
     /// Returns the list of addresses that this transport may dial. All addresses are allowed initially.
-    pub fn allowed(&self) -> &AllowList {
-        &self.allowed
+    pub fn allow_list(&self) -> &AllowList {
+        &self.allow_list
     }
 
     /// Sends `body` to the node at `address`, over the outbound connection for `channel`. The transport connects and
@@ -155,7 +155,7 @@ impl Transport {
     /// A message to an address that is not [allowed](Self::allowed) is dropped silently, so a caller that expects a
     /// response must check the list first.
     pub fn send(&self, channel: Channel, address: &str, body: Body) {
-        if !self.allowed.allows(address) {
+        if !self.allow_list.allows(address) {
             return;
         }
         if let Some(simulator) = self.shared.env.simulator() {
@@ -184,7 +184,7 @@ impl Transport {
             && let Response::Prophet(ProphetReply::NotLeader(leader)) | Response::Join(JoinReply::NotLeader(leader)) =
                 response
         {
-            leader.take_if(|leader| !self.allowed.allows(leader));
+            leader.take_if(|leader| !self.allow_list.allows(leader));
         }
         if self.shared.env.is_simulated() {
             scramble_errors::maybe_scramble_errors(&mut body);
@@ -204,7 +204,7 @@ impl Transport {
     /// are still delivered, so that the last writes can commit.
     pub async fn leave(&self) {
         self.shared.shutting_down.raise();
-        while self.shared.write_connections.load(Ordering::Relaxed) > 0 {
+        while self.shared.open_write_connections.load(Ordering::Relaxed) > 0 {
             self.shared.env.sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
@@ -216,7 +216,7 @@ impl Transport {
 
     /// Inspects the next [`Channel::Member`] connection from the foreign cluster `cluster` before rejecting it. If the
     /// peer sends a raft message, [`NetworkEvent::ForeignRaftMessage`] is reported.
-    pub fn inspect_next_connection(&self, cluster: ClusterId) {
+    pub fn inspect_next_foreign_connection(&self, cluster: ClusterId) {
         *lock(&self.shared.cluster_to_inspect) = Some(cluster);
     }
 
@@ -275,7 +275,7 @@ impl NetworkState {
     /// Reports a dropped envelope without blocking.
     fn try_report_dropped(&self, channel: Channel, address: &str, body: Body) {
         if let Some(event) = dropped(channel, address, body)
-            && self.dropped.try_send(event).is_err()
+            && self.dropped_message_events.try_send(event).is_err()
         {
             log::warn!(?channel, address, "dropped a request, and cannot notify its caller: the event queue is full");
         }

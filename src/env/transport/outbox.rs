@@ -57,7 +57,7 @@ impl Outbox {
     }
 
     /// Resolves when a message is queued or [`Self::request_close`] has been called. Only one task may wait at a time.
-    pub(super) async fn filled(&self) {
+    pub(super) async fn wait_for_message_or_close(&self) {
         while self.is_idle() {
             self.filled.notified().await;
         }

@@ -57,11 +57,11 @@ impl HealthChecker {
                     self.fetch_backup_time(has_prophet, ProphetRequest::LastBackup),
                     self.fetch_backup_time(has_prophet, ProphetRequest::LastRestorePoint),
                 ),
-                verifier.orphaned_ranges(),
+                verifier.leaderless_replicas_by_store(),
             )
             .await;
             let mut diagnosis = poll.diagnose();
-            diagnosis.orphaned_ranges = orphaned_ranges;
+            diagnosis.orphaned_replicas = orphaned_ranges;
             diagnosis.hot_keys = hot_keys;
             diagnosis.last_backup = last_backup;
             diagnosis.last_restore_point = last_restore_point;
@@ -142,7 +142,7 @@ impl HealthChecker {
             let responses = stores.into_iter().map(async |info| {
                 let rpc = self.router.rpc();
                 let address = &info.client_address;
-                match rpc.call(Channel::Client, address, Request::Top, self.peer_timeout()).await {
+                match rpc.call(Channel::Client, address, Request::TopUsage, self.peer_timeout()).await {
                     Ok(Response::Top(store, top)) if store == info.id => (info, Some(*top)),
                     _ => (info, None),
                 }
@@ -289,7 +289,7 @@ impl HealthChecker {
         let (stores, members, disks, slow_stores) = join4(self.poll_stores(stores), members, disks, slow).await;
         let disks = disks.into_iter().filter_map(|(_, report)| report).map(|report| (report.store, report)).collect();
         let stores = stores.into_iter().map(|(info, response)| (info.id, (info, response))).collect();
-        let failures = self.router.rpc().failures();
+        let failures = self.router.rpc().link_failures();
         let new_data_dirs = LinkFailure::new_data_dir_addresses(&failures);
         let unreachable = failures.into_iter().map(|link| (link.address, link.reason)).collect();
         HealthPoll {
@@ -368,7 +368,7 @@ struct ExpectedCluster {
 
 impl ExpectedCluster {
     fn from_prophet(health_view: ProphetHealthView) -> ExpectedCluster {
-        let ProphetHealthView { routes, stores, members, silent_members, settings, repairs, blocked } = health_view;
+        let ProphetHealthView { routes, stores, members, silent_members, settings, repairs_in_progress: repairs, first_unrepairable_shard: blocked } = health_view;
         let leader =
             repairs.map_or(ProphetLeaderStatus::WarmingUp, |repairs| ProphetLeaderStatus::Active { repairs, blocked });
         ExpectedCluster { leader, settings: Some(settings), routes, stores, members, silent_members }

@@ -23,7 +23,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of extra progress polls after all stores have verified their data. These polls give the stores time to repair
 /// the corruption that they found.
-const REPAIR_POLLS: u32 = 10;
+const POLLS_AWAITING_REPAIR: u32 = 10;
 /// How long a comparison keeps polling for hashes. Under load, a replica may lag so far that it shares no log index
 /// with the others, until it reaches an index that they reported earlier.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,7 +38,7 @@ pub struct ReplicaComparison {
     /// Shards with two replicas that differ at the same index.
     pub different: BTreeSet<ShardId>,
     /// Shards with a voter that reported no hashes, or with replicas that share no log index with the others.
-    pub undecided: BTreeSet<ShardId>,
+    pub inconclusive_shards: BTreeSet<ShardId>,
 }
 
 /// For each shard, the stores that hold its voters.
@@ -59,7 +59,7 @@ impl Verifier {
     }
 
     /// Returns the orphaned ranges of each responding store: the rows that it has kept from former replicas.
-    pub async fn orphaned_ranges(&self) -> Vec<(StoreInfo, Vec<LeaderlessReplica>)> {
+    pub async fn leaderless_replicas_by_store(&self) -> Vec<(StoreInfo, Vec<LeaderlessReplica>)> {
         let responses = self.broadcast_disk_request(DiskRequest::OrphanedRanges).await.into_iter();
         let by_store = responses.filter_map(|(store, reply)| match reply? {
             DiskReply::OrphanedRanges(orphaned_ranges) => Some((store, orphaned_ranges)),
@@ -131,7 +131,7 @@ impl Verifier {
         let reports = self.disk_reports(DiskRequest::Verify).await.into_iter().filter_map(|(_, report)| report);
         let verifying: BTreeSet<_> =
             reports.filter(|report| report.corrupt_file.is_none()).map(|report| report.store).collect();
-        let mut polls_left = REPAIR_POLLS;
+        let mut polls_left = POLLS_AWAITING_REPAIR;
         loop {
             self.router.env().sleep(PROGRESS_POLL_INTERVAL).await;
             buggify!(Refills, "verification-poll-late");
@@ -168,7 +168,7 @@ impl Verifier {
             let deadline = self.router.env().now() + COMPARISON_TIMEOUT;
             loop {
                 let mut poll = Vec::new();
-                let (replies, voters) = join(self.broadcast_disk_request(DiskRequest::Hashes), self.voters()).await;
+                let (replies, voters) = join(self.broadcast_disk_request(DiskRequest::ReplicaHashes), self.voters()).await;
                 // Stop if a store did not respond. Polling again only helps lagging replicas, and would wait for the
                 // same timeout again.
                 let is_last = replies.iter().any(|(_, reply)| reply.is_none());
@@ -178,7 +178,7 @@ impl Verifier {
                     }
                 }
                 comparison.add(poll, &voters, &mut earlier);
-                if comparison.undecided.is_empty() || is_last || self.router.env().now() >= deadline {
+                if comparison.inconclusive_shards.is_empty() || is_last || self.router.env().now() >= deadline {
                     return comparison;
                 }
                 self.router.env().sleep(COMPARISON_POLL_INTERVAL).await;
@@ -199,7 +199,7 @@ impl ReplicaComparison {
                 earlier.entry(shard).or_default().entry(index).or_default().insert(store, hash);
             }
         }
-        self.undecided.clear();
+        self.inconclusive_shards.clear();
         for (shard, stores) in stores_by_shard {
             let shared = || earlier[&shard].values().filter(|by_store| by_store.len() > 1);
             let has_all_voters = voters.get(&shard).is_some_and(|voters| voters.is_subset(&stores));
@@ -211,10 +211,10 @@ impl ReplicaComparison {
             } else if has_all_voters && are_all_compared(&stores, &earlier[&shard]) {
                 self.equal.insert(shard);
             } else {
-                self.undecided.insert(shard);
+                self.inconclusive_shards.insert(shard);
             }
         }
-        earlier.retain(|shard, _| self.undecided.contains(shard));
+        earlier.retain(|shard, _| self.inconclusive_shards.contains(shard));
     }
 }
 
@@ -257,7 +257,7 @@ mod tests {
     /// Returns a result in which shard 1 is equal, shard 2 differs and shard 3 is undecided.
     fn equal_different_and_undecided() -> ReplicaComparison {
         let [equal, different, undecided] = [1, 2, 3].map(|id| BTreeSet::from([ShardId(id)]));
-        ReplicaComparison { equal, different, undecided }
+        ReplicaComparison { equal, different, inconclusive_shards: undecided }
     }
 
     #[test]
@@ -282,7 +282,7 @@ mod tests {
         for poll in [silent_voter, voter_without_data, two_pairs] {
             assert_eq!(
                 compare(&[poll]),
-                ReplicaComparison { undecided: [ShardId(1)].into(), ..ReplicaComparison::default() }
+                ReplicaComparison { inconclusive_shards: [ShardId(1)].into(), ..ReplicaComparison::default() }
             );
         }
     }

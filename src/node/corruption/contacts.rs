@@ -16,7 +16,7 @@ use crate::{
 pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), NodeError> {
     let files = CorruptionFiles::new(&context.env, &context.config);
     let mut has_file = files.has_peers_file()?;
-    let mut saved = files.contacts();
+    let mut saved = files.read_peer_contacts();
     loop {
         match cluster_survives_node_loss(&context) {
             Some(true) => {

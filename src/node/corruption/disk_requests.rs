@@ -11,7 +11,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     engine::{CorruptValue, Engine, EngineError, Table, ValueId},
-    shard::{rebuild_with_header, row_header_bytes},
+    shard::{rebuild_row_with_header, row_header_bytes},
     store::{self, LogSearchResult, StoredReplica},
 };
 use matrixkv_env::BlockingPool;
@@ -39,9 +39,9 @@ impl DiskRequestHandler {
     pub fn handle_request(&self, reply_to: ReplyTo, request: DiskRequest) {
         let state = &*self.disk_state;
         let ticket = self.store.issue_ticket(reply_to);
-        let wants_hashes = request == DiskRequest::Hashes;
+        let wants_hashes = request == DiskRequest::ReplicaHashes;
         match request {
-            DiskRequest::Copy { shard, key, hash, start } => {
+            DiskRequest::FetchRowCopy { shard, key, hash, start } => {
                 return self.clone().send_copy(ticket, shard, key, hash, start);
             }
             DiskRequest::OrphanedRanges => return self.clone().send_orphaned_ranges(ticket),
@@ -49,14 +49,14 @@ impl DiskRequestHandler {
             DiskRequest::Verify => {
                 let mut report = state.report();
                 report.verification = Some(Verification::default());
-                state.must_verify.store(true, Ordering::Release);
+                state.is_verification_requested.store(true, Ordering::Release);
                 state.wake_scrub.notify_one();
             }
-            DiskRequest::Discard => {
-                state.must_discard.store(true, Ordering::Release);
+            DiskRequest::DiscardLostValues => {
+                state.must_discard_lost_values.store(true, Ordering::Release);
                 state.wake_repair.notify_one();
             }
-            DiskRequest::Report | DiskRequest::Hashes => {}
+            DiskRequest::Report | DiskRequest::ReplicaHashes => {}
         }
         if !self.store.send(store::Input::DiskRequest(store::Ticket(ticket), wants_hashes)) {
             // Report quarantined files even though no store is running. While Prophet is down, a node that has
@@ -73,7 +73,7 @@ impl DiskRequestHandler {
     /// repairs.
     pub fn respond(&self, ticket: u64, mut reply: DiskReply) {
         if let DiskReply::Report(report) = &mut reply {
-            let DiskReport { store, drops_entries, stalled_shards, .. } = std::mem::take(&mut **report);
+            let DiskReport { store, is_dropping_raft_entries: drops_entries, stalled_shards, .. } = std::mem::take(&mut **report);
             let mut own = self.disk_state.report().clone();
             // Report a corrupt block only if no verification is in progress, because that checks the block again.
             if own.corrupt_file.is_none() && own.verification.as_ref().is_none_or(|scrub| scrub.is_done) {
@@ -81,7 +81,7 @@ impl DiskRequestHandler {
             }
             // The repair task may not have seen the most recently found corrupt values yet.
             let corrupt_values = own.corrupt_values.max(self.context.engine.corrupt_value_count() as u64);
-            **report = DiskReport { store, drops_entries, stalled_shards, corrupt_values, ..own };
+            **report = DiskReport { store, is_dropping_raft_entries: drops_entries, stalled_shards, corrupt_values, ..own };
         }
         self.store.respond(ticket, Response::Disk(reply));
     }
@@ -94,7 +94,7 @@ impl DiskRequestHandler {
                 .env
                 .offload_to(BlockingPool::Reads, move || store::stored_orphaned_ranges(&engine.view()))
                 .await;
-            self.respond(ticket, orphaned_ranges.map_or_else(|_| undecided_reply(), DiskReply::OrphanedRanges));
+            self.respond(ticket, orphaned_ranges.map_or_else(|_| search_undecided_reply(), DiskReply::OrphanedRanges));
         });
     }
 
@@ -106,7 +106,7 @@ impl DiskRequestHandler {
                 .env
                 .offload_to(BlockingPool::Reads, move || store::stored_locks(&engine.view(), &from))
                 .await;
-            self.respond(ticket, page.map_or_else(|_| undecided_reply(), DiskReply::Locks));
+            self.respond(ticket, page.map_or_else(|_| search_undecided_reply(), DiskReply::Locks));
         });
     }
 
@@ -123,12 +123,12 @@ impl DiskRequestHandler {
             if has_corrupt_file {
                 match self
                     .disk_state
-                    .live_values
+                    .live_value_log_searcher
                     .look_up_live(&self.context.env, &self.context.config, id.clone())
                     .await
                 {
                     ValueLookup::Found(value) => return self.respond(ticket, DiskReply::Copy(value)),
-                    ValueLookup::Undecided => return self.respond(ticket, undecided_reply()),
+                    ValueLookup::Inconclusive => return self.respond(ticket, search_undecided_reply()),
                     ValueLookup::Missing => {}
                 }
             }
@@ -146,10 +146,10 @@ impl DiskRequestHandler {
                     {
                         ValueLookup::Found(value) => DiskReply::Copy(value),
                         ValueLookup::Missing => no_copy,
-                        ValueLookup::Undecided => undecided_reply(),
+                        ValueLookup::Inconclusive => search_undecided_reply(),
                     }
                 }
-                Err(_) => undecided_reply(),
+                Err(_) => search_undecided_reply(),
             };
             self.respond(ticket, reply);
         });
@@ -158,7 +158,7 @@ impl DiskRequestHandler {
 
 /// Returns the reply to use when this node cannot tell yet whether it has a copy of a requested value. The reply is an
 /// empty disk report, which the requester counts as neither a copy nor the lack of one.
-fn undecided_reply() -> DiskReply {
+fn search_undecided_reply() -> DiskReply {
     DiskReply::Report(Box::default())
 }
 
@@ -172,8 +172,8 @@ fn find_copy(
     hash: u64,
     start: &[u8],
 ) -> Result<DiskReply, EngineError> {
-    let found = engine.find_copy(key, hash).transpose();
-    let found = found.or_else(|| rebuild_with_header(&engine.view(), key, hash, start).transpose());
+    let found = engine.find_value_by_hash(key, hash).transpose();
+    let found = found.or_else(|| rebuild_row_with_header(&engine.view(), key, hash, start).transpose());
     let is_also_corrupt = match found.transpose() {
         Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
         Ok(None) => false,
@@ -196,17 +196,17 @@ fn find_copy(
     // Take the engine snapshot after the search. If a write replaced the row during the search, the applied index that
     // is reported from this snapshot then includes that write.
     let view = engine.view();
-    let followed = StoredReplica::shard_to_follow(&view, shard, key)?;
+    let followed = StoredReplica::shard_or_unsplit_parent(&view, shard, key)?;
     let blocked_by = match store::find_row_in_log(&view, followed, key, hash, start)? {
         LogSearchResult::Found(copy) => return Ok(DiskReply::Copy(copy)),
         LogSearchResult::Missing { blocked_by } => blocked_by,
     };
     // A transaction in this node's log may write the last copy of the requested value, but be blocked on the repair of
     // another key. Reply that the search is undecided until the repair of that other key has failed too.
-    let search = |key: &[u8]| disk_state.searches().get(key).copied();
-    if blocked_by.iter().any(|key| search(key) != Some(CopySearchOutcome::Exhausted)) {
+    let search = |key: &[u8]| disk_state.copy_search_outcomes().get(key).copied();
+    if blocked_by.iter().any(|key| search(key) != Some(CopySearchOutcome::NoReplicaHasCopy)) {
         disk_state.begin_repair();
-        return Ok(undecided_reply());
+        return Ok(search_undecided_reply());
     }
     // The key may still be in this node's replica of the parent shard, which has yet to apply the split that created
     // the requested shard. The requester cannot tell that this replica lags, so reply that the search is undecided,
@@ -217,15 +217,15 @@ fn find_copy(
         // This node's copy is corrupt too, but a lagging replica may still recreate the value by applying its log. The
         // requester may have truncated too much of its own log to notice that, so reply that the search is undecided.
         Err(EngineError::CorruptValue(_)) if search(key) == Some(CopySearchOutcome::AwaitsReplica) => {
-            return Ok(undecided_reply());
+            return Ok(search_undecided_reply());
         }
         // Report a corrupt copy only if it is still the current row. Otherwise a later entry has replaced it.
-        Err(EngineError::CorruptValue(_)) if is_also_corrupt => return Ok(DiskReply::AlsoCorrupt),
+        Err(EngineError::CorruptValue(_)) if is_also_corrupt => return Ok(DiskReply::CopyIsCorrupt),
         Err(EngineError::CorruptValue(_)) => false,
         row => row?.is_some(),
     };
     if will_split {
-        return Ok(undecided_reply());
+        return Ok(search_undecided_reply());
     }
     Ok(DiskReply::NoCopy { applied: StoredReplica::applied_index(&view, shard, key)?, has_other_row })
 }

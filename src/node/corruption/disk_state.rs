@@ -17,7 +17,7 @@ use crate::data::data_dir::{PROPHET_FILE, STORE_FILE};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CopySearchOutcome {
     /// No replica has a copy or can obtain one.
-    Exhausted,
+    NoReplicaHasCopy,
     /// A lagging replica may still recreate the value by applying entries that are still in this node's raft log.
     AwaitsReplica,
 }
@@ -33,24 +33,24 @@ pub(crate) struct DiskState {
     searches: Mutex<BTreeMap<Bytes, CopySearchOutcome>>,
     pub(super) wake_repair: Notify,
     /// Whether an administrator has asked to delete the keys whose values are corrupt on all replicas.
-    pub(super) must_discard: AtomicBool,
+    pub(super) must_discard_lost_values: AtomicBool,
     /// Notified once the store is running. The task that handles corrupt data files waits for this.
     pub(super) store_started: Notify,
     /// Wakes the scrub task to start a verification, which is a scrub at full speed.
     pub(super) wake_scrub: Notify,
     /// Whether a verification (a full-speed scrub for `ctl verify`) was requested and has not started yet.
-    pub(super) must_verify: AtomicBool,
+    pub(super) is_verification_requested: AtomicBool,
     pub(super) quarantined_values: ValueLogSearcher,
     /// Searches the value log that is in use by scanning it. This finds values that cannot be looked up because the
     /// B-tree has a corrupt page.
-    pub(super) live_values: ValueLogSearcher,
+    pub(super) live_value_log_searcher: ValueLogSearcher,
     /// Prophet's engine, if the data directory has one.
-    pub(super) prophet: Option<Engine>,
+    pub(super) prophet_engine: Option<Engine>,
 }
 
 impl DiskState {
     pub fn new(prophet: Option<Engine>) -> DiskState {
-        DiskState { prophet, ..DiskState::default() }
+        DiskState { prophet_engine: prophet, ..DiskState::default() }
     }
 
     /// Wakes the repair task after a read has found a corrupt value, which the engine has added to its list.
@@ -71,18 +71,18 @@ impl DiskState {
         self.report.lock().expect("lock poisoned")
     }
 
-    pub(super) fn searches(&self) -> MutexGuard<'_, BTreeMap<Bytes, CopySearchOutcome>> {
+    pub(super) fn copy_search_outcomes(&self) -> MutexGuard<'_, BTreeMap<Bytes, CopySearchOutcome>> {
         self.searches.lock().expect("lock poisoned")
     }
 
     /// Returns the data directory's engines, each with the name of its data file.
     pub(super) fn engines<'a>(&'a self, store: &'a Engine) -> impl Iterator<Item = (&'static str, &'a Engine)> {
-        std::iter::once((STORE_FILE, store)).chain(self.prophet.as_ref().map(|prophet| (PROPHET_FILE, prophet)))
+        std::iter::once((STORE_FILE, store)).chain(self.prophet_engine.as_ref().map(|prophet| (PROPHET_FILE, prophet)))
     }
 
     /// Returns the fatal error of the `store`'s engine or of Prophet's, if either has failed.
-    pub(super) fn first_error(&self, store: &Engine) -> Option<EngineError> {
-        self.engines(store).find_map(|(_, engine)| engine.check().err())
+    pub(super) fn first_engine_error(&self, store: &Engine) -> Option<EngineError> {
+        self.engines(store).find_map(|(_, engine)| engine.check_disk_health().err())
     }
 
     /// Describes a corrupt block that a scrub has found, and whose repair is waiting for disk space.

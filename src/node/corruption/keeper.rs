@@ -74,7 +74,7 @@ impl DataDirKeeper {
             event = match self.step(event, false)? {
                 Action::Open => match DataDir::open(&self.env, &self.config, build, lock.clone()).await {
                     Ok(opened_dir) => {
-                        let next = self.step(Event::Opened(self.files.read_marker()?), false)?;
+                        let next = self.step(Event::EnginesOpened(self.files.read_marker()?), false)?;
                         assert!(matches!(next, Action::AwaitStore), "`run` begins with this action, not {next:?}");
                         return Ok(Some(opened_dir));
                     }
@@ -114,7 +114,7 @@ impl DataDirKeeper {
                     event = self.perform(action, &context, &disk_state) => event,
                 }
             };
-            action = match self.step(event, disk_state.first_error(&context.engine).is_some()) {
+            action = match self.step(event, disk_state.first_engine_error(&context.engine).is_some()) {
                 Ok(action) => action,
                 Err(error) => return error,
             };
@@ -128,7 +128,7 @@ impl DataDirKeeper {
     /// Copies the data directory's state into the node's disk report.
     pub fn publish(&self, context: &Context, disk_state: &DiskState) {
         let own = self.lifecycle.report();
-        context.metrics.corrupt_files(own.corrupt_file.is_some());
+        context.metrics.set_has_corrupt_file(own.corrupt_file.is_some());
         let mut report = disk_state.report();
         report.corrupt_file = own.corrupt_file;
         report.quarantine_blocker = own.keep_reason;
@@ -151,7 +151,7 @@ impl DataDirKeeper {
         match self.lifecycle.step(self.env.now(), event, &self.status) {
             Action::Exit(Exit::DiskError(reason)) => Err(NodeError::Disk(reason)),
             Action::Exit(Exit::Restart(reason)) => Err(NodeError::Corrupt { reason, is_abandoned: false }),
-            Action::Exit(Exit::Abandoned(reason)) => Err(NodeError::Corrupt { reason, is_abandoned: true }),
+            Action::Exit(Exit::RestartToQuarantineFiles(reason)) => Err(NodeError::Corrupt { reason, is_abandoned: true }),
             action => Ok(action),
         }
     }
@@ -198,7 +198,7 @@ impl DataDirKeeper {
     }
 
     async fn connect(&self) -> Result<ClusterSurveyor, Error> {
-        let contacts = self.files.contacts().ok_or_else(|| unavailable(
+        let contacts = self.files.read_peer_contacts().ok_or_else(|| unavailable(
             "it cannot read the addresses of its peers either; if `ctl status` shows that all shards serve, move its data \
              folder away",
         ))?;
@@ -246,12 +246,12 @@ impl DataDirKeeper {
 impl ClusterSurveyor {
     async fn perform(&self, action: Action) -> Event {
         match action {
-            Action::Survey => {
+            Action::SurveyCluster => {
                 let diagnosis = HealthChecker::new(self.router.clone()).diagnose().await;
                 buggify!(Refills, "survey-answer-late", diagnosis);
                 Event::Surveyed(ClusterSurvey::new(&diagnosis, self.cluster, self.store))
             }
-            Action::Verify => Event::Verified(Verifier::new(self.router.clone()).verify_all().await),
+            Action::Verify => Event::StoresVerified(Verifier::new(self.router.clone()).verify_all().await),
             action => unreachable!("{action:?} does not query other nodes"),
         }
     }
@@ -264,7 +264,7 @@ pub(crate) fn corruption_event(
     disk_state: &DiskState,
     error: NodeError,
 ) -> Result<Event, NodeError> {
-    let (fault, FailedRead { message, is_zeroed, shard }) = match (error, disk_state.first_error(&context.engine)) {
+    let (fault, FailedRead { message, is_zeroed, shard }) = match (error, disk_state.first_engine_error(&context.engine)) {
         (NodeError::BadFile(fault, read), _) => (fault, read),
         // Use the engine's first error, because other tasks see only that redb has already failed.
         (NodeError::Disk(_), Some(EngineError::CorruptFile(fault, read))) => (fault, read),

@@ -87,7 +87,7 @@ struct Repairer {
     /// change.
     sent_to_store: Option<BTreeMap<Bytes, CorruptionStatus>>,
     published_at: Instant,
-    saved_keys: BTreeSet<Bytes>,
+    persisted_corrupt_keys: BTreeSet<Bytes>,
 }
 
 /// Runs the repair task, which repairs every value that the engine lists as corrupt.
@@ -108,7 +108,7 @@ pub(crate) async fn run(
         pending,
         sent_to_store,
         published_at,
-        saved_keys,
+        persisted_corrupt_keys: saved_keys,
     };
     loop {
         let due = repairer.next_values_to_repair();
@@ -116,11 +116,11 @@ pub(crate) async fn run(
         // Publish before querying the peers. They may take seconds to respond, and meanwhile the store must not split a
         // shard at a newly corrupt value.
         if !is_busy {
-            repairer.publish().await?;
+            repairer.publish_corrupt_values().await?;
         }
         repairer.attempt_repairs(due).await?;
         if !is_busy || context.env.now().since(repairer.published_at) >= PUBLISH_INTERVAL {
-            repairer.publish().await?;
+            repairer.publish_corrupt_values().await?;
         }
         context.env.sleep(ROUND_PAUSE).await;
         let woken = disk_state.wake_repair.notified();
@@ -153,7 +153,7 @@ impl Repairer {
     fn next_values_to_repair(&mut self) -> Vec<u64> {
         let now = self.context.env.now();
         let mut before = std::mem::take(&mut self.pending);
-        let must_discard = self.disk_state.must_discard.swap(false, Ordering::AcqRel);
+        let must_discard = self.disk_state.must_discard_lost_values.swap(false, Ordering::AcqRel);
         for value in self.context.engine.corrupt_values() {
             let known = before.remove(&value.offset()).filter(|known| known.value.hash() == value.hash());
             let mut pending_repair = known.unwrap_or(PendingRepair {
@@ -168,7 +168,7 @@ impl Repairer {
             self.pending.insert(pending_repair.value.offset(), pending_repair);
         }
         for finished in before.values() {
-            self.disk_state.searches().remove(&finished.value.key);
+            self.disk_state.copy_search_outcomes().remove(&finished.value.key);
         }
         let due = self.pending.iter().filter(|(_, pending_repair)| pending_repair.retry_at <= now);
         let mut due: Vec<_> = due.map(|(offset, pending_repair)| (pending_repair.retry_at, *offset)).collect();
@@ -196,7 +196,7 @@ impl Repairer {
         for (offset, repair_state) in offsets.into_iter().zip(results) {
             let Some(repair_state) = repair_state? else {
                 let finished = self.pending.remove(&offset).expect("the repair is pending");
-                self.disk_state.searches().remove(&finished.value.key);
+                self.disk_state.copy_search_outcomes().remove(&finished.value.key);
                 self.sent_to_store = None;
                 continue;
             };
@@ -240,24 +240,24 @@ impl Repairer {
             }
             // Count a peer as having responded even if it cannot tell yet whether it has a copy. Otherwise two replicas
             // that are both stalled at a corrupt value would wait for each other forever.
-            let mut search = (!replies.contains(&None)).then_some(CopySearchOutcome::Exhausted);
+            let mut search = (!replies.contains(&None)).then_some(CopySearchOutcome::NoReplicaHasCopy);
             let applied_at_detection = pending_repair.applied_at_detection.map_or(owner.applied, |(_, index)| index);
             let mut replies = replies;
             for (store, reply) in others.iter().zip(&mut replies) {
                 // Wait only for a replica that can catch up from the log. One that is further behind needs a raft
                 // snapshot, which cannot be sent while its range contains a corrupt value.
-                let lacks_entries = |applied| (owner.truncated..applied_at_detection).contains(&applied);
+                let lacks_entries = |applied| (owner.truncated_index..applied_at_detection).contains(&applied);
                 let is_behind = matches!(reply, Some(DiskReply::NoCopy { applied, .. }) if lacks_entries(*applied));
                 planted!(LoseValueOfLaggard, let is_behind = false);
-                if is_behind && !self.is_stuck(*store, owner.shard.id).await {
+                if is_behind && !self.is_replica_stalled(*store, owner.shard.id).await {
                     probe!(Corruption, "a damaged value waits for a replica that is behind");
                     *reply = None;
                     search = Some(CopySearchOutcome::AwaitsReplica);
                 }
             }
             match search {
-                Some(search) => self.disk_state.searches().insert(value.key.clone(), search),
-                None => self.disk_state.searches().remove(&value.key),
+                Some(search) => self.disk_state.copy_search_outcomes().insert(value.key.clone(), search),
+                None => self.disk_state.copy_search_outcomes().remove(&value.key),
             };
             repair_state = repair_state_from(&replies, owner.applied);
             if repair_state == RepairState::Lost {
@@ -331,13 +331,13 @@ impl Repairer {
         let key = value.key.clone();
         let hash = value.hash();
         let start = value.prefix();
-        self.call(store, DiskRequest::Copy { shard: owner.shard.id, key, hash, start }).await
+        self.call(store, DiskRequest::FetchRowCopy { shard: owner.shard.id, key, hash, start }).await
     }
 
     /// Returns whether the replica of `shard` on `store` can apply no further entries, because it is stalled at a
     /// corrupt value or its node has a corrupt page. Its response then already covers everything that its log can
     /// provide.
-    async fn is_stuck(&self, store: StoreId, shard: ShardId) -> bool {
+    async fn is_replica_stalled(&self, store: StoreId, shard: ShardId) -> bool {
         let Some(DiskReply::Report(report)) = self.call(store, DiskRequest::Report).await else { return false };
         report.corrupt_file.is_some() || report.stalled_shards.iter().any(|(stalled, _)| *stalled == shard)
     }
@@ -356,7 +356,7 @@ impl Repairer {
         let corrupt = value.clone();
         let is_repaired = self.context.env.offload(move || engine.repair(&corrupt, copy)).await?;
         if is_repaired {
-            self.disk_state.searches().remove(&value.key);
+            self.disk_state.copy_search_outcomes().remove(&value.key);
             log::warn!(key = abbreviate_key(&value.key), "repaired a damaged value in store.values");
             self.disk_state.report().repaired += 1;
             self.context.metrics.record_value_repair();
@@ -365,7 +365,7 @@ impl Repairer {
     }
 
     /// Publishes the remaining corrupt values to the store and the disk report, and persists their keys.
-    async fn publish(&mut self) -> Result<(), EngineError> {
+    async fn publish_corrupt_values(&mut self) -> Result<(), EngineError> {
         self.published_at = self.context.env.now();
         let corrupt = |PendingRepair { value, repair_state, .. }: &PendingRepair| {
             (
@@ -384,15 +384,15 @@ impl Repairer {
         keys.sort_by_key(|(_, repair_state)| *repair_state < RepairState::Lost);
         let saved: BTreeSet<_> = keys.iter().take(SAVED_KEYS_MAX).map(|(key, _)| key.clone()).collect();
         keys.truncate(REPORTED_KEYS_MAX);
-        self.context.metrics.corrupt_values(all.len() as u64);
+        self.context.metrics.set_corrupt_value_count(all.len() as u64);
         {
             let mut report = self.disk_state.report();
             (report.corrupt_values, report.keys) = (all.len() as u64, keys);
         }
         self.sent_to_store = self.store.send(store::Input::CorruptValues(all.clone())).then_some(all);
-        if saved != self.saved_keys {
+        if saved != self.persisted_corrupt_keys {
             put_meta(&self.context.env, &self.context.engine, CORRUPT_KEYS_ROW, encode(&saved)).await?;
-            self.saved_keys = saved;
+            self.persisted_corrupt_keys = saved;
         }
         Ok(())
     }
@@ -402,7 +402,7 @@ impl Repairer {
 /// replica's applied index.
 fn repair_state_from(replies: &[Option<DiskReply>], own: u64) -> RepairState {
     let is_ahead = |reply: &DiskReply| matches!(*reply, DiskReply::NoCopy { applied, has_other_row } if applied > own || applied == own && has_other_row);
-    let has_none = |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::AlsoCorrupt | DiskReply::NoCopy { .. }));
+    let has_none = |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::CopyIsCorrupt | DiskReply::NoCopy { .. }));
     let is_lost = replies.iter().all(has_none);
     planted!(LoseValueOnSilence, let is_lost = is_lost || replies.contains(&None));
     if replies.iter().flatten().any(is_ahead) {
@@ -422,7 +422,7 @@ fn has_newer_shard<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iter
     // membership changes.
     let is_later = routed.is_some_and(|routed| routed.version > own.version);
     // A split does not read values, so the new owner's copy may be corrupt too.
-    is_later && replies.all(|reply| *reply != DiskReply::AlsoCorrupt)
+    is_later && replies.all(|reply| *reply != DiskReply::CopyIsCorrupt)
 }
 
 /// Deletes a key whose value is corrupt on all replicas, after an administrator has asked for that. The delete is
@@ -443,7 +443,7 @@ mod tests {
     #[test]
     fn a_value_is_lost_only_if_no_replica_can_have_it() {
         let at = |applied, has_other_row| Some(DiskReply::NoCopy { applied, has_other_row });
-        let also = || Some(DiskReply::AlsoCorrupt);
+        let also = || Some(DiskReply::CopyIsCorrupt);
         assert_eq!(repair_state_from(&[], 7), RepairState::Lost);
         assert_eq!(repair_state_from(&[also(), at(6, true)], 7), RepairState::Lost);
         assert_eq!(repair_state_from(&[also(), None], 7), RepairState::Searching);
@@ -456,7 +456,7 @@ mod tests {
     fn only_a_later_split_or_merge_supersedes_a_corrupt_value() {
         let own = Epoch { conf_ver: 3, version: 5 };
         let later = Some(Epoch { conf_ver: 3, version: 6 });
-        let replies = [DiskReply::NoCopy { applied: 0, has_other_row: true }, DiskReply::AlsoCorrupt];
+        let replies = [DiskReply::NoCopy { applied: 0, has_other_row: true }, DiskReply::CopyIsCorrupt];
         assert!(has_newer_shard(later, own, replies[..1].iter()));
         assert!(!has_newer_shard(later, own, replies.iter()));
         for routed in [None, Some(own), Some(Epoch { conf_ver: 9, version: 4 })] {

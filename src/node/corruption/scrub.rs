@@ -38,11 +38,11 @@ const BLOCK_CHECK_BYTES: u64 = 1 << 20;
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The background scrub's pause after a step, as a multiple of the step's duration and at least [`PAUSE_MIN`]. This
 /// makes the scrub yield when clients keep the disk or the CPU busy.
-const PAUSE_FACTOR: u32 = 19;
+const PAUSE_TO_WORK_RATIO: u32 = 19;
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The scrub position is persisted only if the scrub of the next replica starts more than this far in the future. A
 /// scrub that advances faster repeats little work if a restart loses its position.
-const SAVE_POSITION_THRESHOLD: Duration = Duration::from_secs(10);
+const SAVE_POSITION_PAUSE_MIN: Duration = Duration::from_secs(10);
 /// The longest time that the scrub task sleeps before it checks its schedule again.
 const SLEEP_MAX: Duration = Duration::from_secs(600);
 /// The delay before each scrub step while the engine's list of corrupt values is more than half full, so that repairs
@@ -64,7 +64,7 @@ struct Scrubber {
     disk_state: Arc<DiskState>,
     store: StoreMailbox,
     data_dir: SharedDataDir,
-    prophet: Option<Engine>,
+    prophet_engine: Option<Engine>,
 }
 
 /// Runs the background scrub and any requested verifications until the node stops.
@@ -74,12 +74,12 @@ pub(crate) async fn run(
     store: StoreMailbox,
     data_dir: SharedDataDir,
 ) -> Result<(), NodeError> {
-    let prophet = disk_state.prophet.clone();
+    let prophet = disk_state.prophet_engine.clone();
     let interval = context.config.limits.scrub_interval;
     let engine = context.engine.clone();
     let saved = context.env.offload(move || engine.view().get(Table::Meta, POSITION_ROW)).await?;
     let saved = saved.and_then(|row| decode::<ScrubPosition>(&row).ok());
-    let scrubber = Scrubber { context: context.clone(), disk_state: disk_state.clone(), store, data_dir, prophet };
+    let scrubber = Scrubber { context: context.clone(), disk_state: disk_state.clone(), store, data_dir, prophet_engine: prophet };
     let mut is_saved = saved.is_some();
     let mut position = saved.unwrap_or(ScrubPosition { from: Vec::new(), due: context.env.unix_time() + interval / 2 });
     loop {
@@ -94,13 +94,13 @@ pub(crate) async fn run(
                 context.env.sleep(POLL_INTERVAL).await;
             }
         }
-        if disk_state.must_verify.swap(false, Ordering::AcqRel) {
+        if disk_state.is_verification_requested.swap(false, Ordering::AcqRel) {
             buggify!(Refills, "verification-late");
             scrubber.verify().await?;
         } else if !interval.is_zero() && position.due <= context.env.unix_time() {
             (position, is_saved) = (scrubber.scrub_next_replica(position.from, interval).await?, false);
         }
-        let is_far = position.due > context.env.unix_time() + SAVE_POSITION_THRESHOLD;
+        let is_far = position.due > context.env.unix_time() + SAVE_POSITION_PAUSE_MIN;
         if !is_saved && is_far {
             put_meta(&context.env, &context.engine, POSITION_ROW, encode(&position)).await?;
             is_saved = true;
@@ -117,8 +117,8 @@ impl Scrubber {
         let mut scrub = self.begin(from.clone()).await?;
         let due = began + interval / scrub.replicas.max(1) as u32;
         let mut engine = &self.context.engine;
-        let mut next = self.prophet.as_ref();
-        while !self.disk_state.must_verify.load(Ordering::Acquire) {
+        let mut next = self.prophet_engine.as_ref();
+        while !self.disk_state.is_verification_requested.load(Ordering::Acquire) {
             buggify!(Corruption, "scrub-late");
             let step_began = env.now();
             (scrub, _) = self.step(engine, scrub).await?;
@@ -145,8 +145,8 @@ impl Scrubber {
     /// Pauses after a step of the background scrub. On a slow disk the pause can last minutes, so a verification
     /// request interrupts it.
     async fn pause(&self, step_duration: Duration) {
-        let DiskState { wake_scrub, must_verify, .. } = &*self.disk_state;
-        within(&self.context.env, (step_duration * PAUSE_FACTOR).max(PAUSE_MIN), wake_scrub.notified()).await;
+        let DiskState { wake_scrub, is_verification_requested: must_verify, .. } = &*self.disk_state;
+        within(&self.context.env, (step_duration * PAUSE_TO_WORK_RATIO).max(PAUSE_MIN), wake_scrub.notified()).await;
         // Pass the notification on, so that the next wait returns immediately too.
         if must_verify.load(Ordering::Acquire) {
             wake_scrub.notify_one();
@@ -157,7 +157,7 @@ impl Scrubber {
     async fn verify(&self) -> Result<(), EngineError> {
         let store_scrub = self.begin(Vec::new()).await?;
         let mut progress = Verification { bytes_total: store_scrub.bytes_total, ..Verification::default() };
-        let prophet_scrub = self.prophet.iter().map(|engine| (engine, Scrub::for_tables()));
+        let prophet_scrub = self.prophet_engine.iter().map(|engine| (engine, Scrub::for_tables()));
         for (engine, mut scrub) in [(&self.context.engine, store_scrub)].into_iter().chain(prophet_scrub) {
             while !scrub.is_done() {
                 let scrubbed;
@@ -187,8 +187,8 @@ impl Scrubber {
             // Skip Prophet's file on a node that is not a member: nothing flushes it there, and nothing needs it.
             let is_member = matches!(self.data_dir.lock().await.record.membership, Membership::Member(_));
             let mut is_repairing = false;
-            for engine in std::iter::once(&self.context.engine).chain(self.prophet.as_ref().filter(|_| is_member)) {
-                engine.check()?;
+            for engine in std::iter::once(&self.context.engine).chain(self.prophet_engine.as_ref().filter(|_| is_member)) {
+                engine.check_disk_health()?;
                 is_repairing |=
                     engine.is_scrub_repair_pending() && (engine.is_rewrite_due() || self.context.env.now() < until);
             }
@@ -207,7 +207,7 @@ impl Scrubber {
         let path = self.context.config.dir_data.join(if is_store { STORE_FILE } else { PROPHET_FILE });
         let mut next = Some(0);
         while let Some(offset) = next {
-            if self.disk_state.must_verify.load(Ordering::Acquire) {
+            if self.disk_state.is_verification_requested.load(Ordering::Acquire) {
                 return Ok(false);
             }
             let engine = engine.clone();
@@ -226,7 +226,7 @@ impl Scrubber {
     /// was requested meanwhile, which must start over to cover the rows that this one has already read.
     fn publish_progress(&self, progress: &Verification) -> bool {
         let mut report = self.disk_state.report();
-        let is_current = !self.disk_state.must_verify.load(Ordering::Acquire);
+        let is_current = !self.disk_state.is_verification_requested.load(Ordering::Acquire);
         if is_current {
             report.verification = Some(progress.clone());
         }
@@ -249,7 +249,7 @@ impl Scrubber {
         let engine = engine.clone();
         let step = move || scrub.step(engine.view(), STEP_BYTES.get()).map(|scrubbed| (scrub, scrubbed));
         let (scrub, scrubbed) = self.context.env.offload(step).await?;
-        self.context.metrics.scrubbed(scrubbed.bytes);
+        self.context.metrics.record_scrubbed_bytes(scrubbed.bytes);
         if self.context.engine.take_has_new_corruption() {
             self.disk_state.begin_repair();
         }

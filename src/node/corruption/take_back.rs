@@ -45,12 +45,12 @@ const STEP_BYTES: u64 = 1 << 20;
 type PeerNames = BTreeMap<String, String>;
 
 /// The result of putting a node's quarantined files back into use with [`take_back`].
-pub struct TakenBack {
+pub struct RestoredQuarantinedFiles {
     /// The id of the store that the data directory holds again.
-    pub store: StoreId,
+    pub UnquarantineResult: StoreId,
     /// The file name pattern, such as `displaced-1.*`, of the newer files that were renamed to make room for the
     /// quarantined ones.
-    pub displaced: String,
+    pub displaced_files_pattern: String,
 }
 
 /// The reason why [`take_back`] did not put the quarantined files back into use.
@@ -73,12 +73,12 @@ pub enum TakeBackError {
 /// Puts the latest quarantined files of the node with `config` back into use, or fails with the reason why that is
 /// unsafe. Every other store must respond, unless its name is in `stopped`. `reader` must not pass writes through to
 /// the real files.
-pub async fn take_back(
+pub async fn restore_quarantined_files(
     env: &Platform,
     reader: &dyn Disk,
     config: &Config,
     stopped: &[String],
-) -> Result<TakenBack, TakeBackError> {
+) -> Result<RestoredQuarantinedFiles, TakeBackError> {
     let files = CorruptionFiles::new(env, config);
     let dir = &config.dir_data;
     // Check that the data directory exists first, because locking would create it.
@@ -111,7 +111,7 @@ pub async fn take_back(
     }
     verify_all_rows(&engine, Scrub::for_store(&engine.view(), Vec::new())).map_err(not_intact)?;
     prophet.iter().try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_tables()))).map_err(not_intact)?;
-    record.begin_version(&engine, prophet.as_ref());
+    record.append_data_dir_version(&engine, prophet.as_ref());
     // Start from the addresses in the quarantined `store.peers` file, because the address book is persisted a few
     // seconds later and may be incomplete.
     let addresses = files.quarantined_contacts(number).map(|contacts| contacts.addresses).unwrap_or_default();
@@ -131,7 +131,7 @@ pub async fn take_back(
         query_peers(env, config, identity, known, stopped, &mut evidence).await?;
     }
     let permit = lifecycle.authorize_unquarantine(number, &evidence)?;
-    Ok(TakenBack { store: record.store, displaced: files.unquarantine(permit).await? })
+    Ok(RestoredQuarantinedFiles { UnquarantineResult: record.store, displaced_files_pattern: files.unquarantine(permit).await? })
 }
 
 fn rejected(reason: String) -> TakeBackError {
@@ -200,8 +200,8 @@ async fn query_peers(
         let is_successor =
             |store: &&StoreInfo| store.raft_address == config.addr_advertise_raft && store.id > own.store;
         evidence.successor = knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
-        evidence.is_gone = knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_gone());
-        if evidence.is_gone || evidence.successor.is_some() {
+        evidence.is_store_lost_or_removed = knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_gone());
+        if evidence.is_store_lost_or_removed || evidence.successor.is_some() {
             return Ok(());
         }
         responded.extend(more);

@@ -24,7 +24,7 @@ use matrixkv_env::{BlockingPool, File, Platform};
 use crate::data::{corruption_files::CorruptionFiles, data_dir::STORE_FILE};
 
 /// The maximum number of values whose search state is remembered.
-const VALUES_MAX: usize = 65_536;
+const REMEMBERED_VALUES_MAX: usize = 65_536;
 /// The number of bytes that a search reads at a time.
 const CHUNK_BYTES: u64 = 1 << 20;
 
@@ -36,7 +36,7 @@ pub(super) enum ValueLookup {
     Found(Bytes),
     Missing,
     /// The search has not finished or has failed, so the files may still hold the value.
-    Undecided,
+    Inconclusive,
 }
 
 #[derive(Default)]
@@ -57,7 +57,7 @@ impl ValueLogSearcher {
     /// returns [`ValueLookup::Undecided`].
     pub async fn look_up_quarantined(&self, env: &Platform, config: &Config, id: ValueId) -> ValueLookup {
         let Ok(paths) = CorruptionFiles::new(env, config).quarantined_value_logs() else {
-            return ValueLookup::Undecided;
+            return ValueLookup::Inconclusive;
         };
         self.look_up_in(env, paths, id).await
     }
@@ -85,17 +85,17 @@ impl ValueLogSearcher {
                 let disk = env.shared_disk();
                 let mut value = vec![0; (range.end - range.start) as usize];
                 let read = move || disk.open(&path)?.read_at(range.start, &mut value).map(|()| value);
-                env.offload_to(BlockingPool::Reads, read).await.map_or(ValueLookup::Undecided, |value| {
+                env.offload_to(BlockingPool::Reads, read).await.map_or(ValueLookup::Inconclusive, |value| {
                     ValueLookup::Found([&id.header[..], &value].concat().into())
                 })
             }
             Some(Some(None)) => ValueLookup::Missing,
-            Some(None) => ValueLookup::Undecided,
+            Some(None) => ValueLookup::Inconclusive,
             None => {
                 if self.enqueue(id) {
                     env.spawn("search files that were set aside", self.clone().search_all(env.clone(), paths));
                 }
-                ValueLookup::Undecided
+                ValueLookup::Inconclusive
             }
         }
     }
@@ -103,10 +103,10 @@ impl ValueLogSearcher {
     /// Queues a value for the next search. Returns whether the caller must start the search task.
     fn enqueue(&self, id: ValueId) -> bool {
         let mut state = self.state();
-        if state.results.len() == VALUES_MAX {
+        if state.results.len() == REMEMBERED_VALUES_MAX {
             state.results.retain(|_, result| result.is_none());
         }
-        if state.results.len() < VALUES_MAX && state.results.insert(id.clone(), None).is_none() {
+        if state.results.len() < REMEMBERED_VALUES_MAX && state.results.insert(id.clone(), None).is_none() {
             state.wanted.push(id);
         }
         !std::mem::replace(&mut state.is_searching, true)

@@ -15,9 +15,9 @@ const BYTES_MAX: u64 = 128 << 20;
 
 /// The disk space in bytes that replaying the WAL at startup may need, for each row of a WAL segment's capacity. There
 /// are two segments, and each row may dirty one redb page. Another 50% covers everything else.
-const ROW_BYTES: u64 = 3 * 4096;
+const REPLAY_BYTES_PER_ROW: u64 = 3 * 4096;
 /// The minimum row capacity of a WAL segment, no matter how little space is reserved.
-const ROWS_MIN: u64 = 2048;
+const SEGMENT_ROWS_MIN: u64 = 2048;
 
 /// The size in bytes of each write to the ballast file.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -26,20 +26,20 @@ const CHUNKS_PER_SYNC: u64 = 8;
 
 /// Returns the size of the ballast file in bytes. It shrinks with `reserve`, because a small reserve implies a small
 /// disk.
-fn file_length(reserve: u64) -> u64 {
+fn ballast_file_bytes(reserve: u64) -> u64 {
     BYTES_MAX.min(reserve / 4)
 }
 
 /// Returns the maximum number of rows per WAL segment such that deleting the ballast file frees enough space to replay
 /// the WAL at startup.
-pub(super) fn segment_rows(reserve: u64) -> usize {
-    (file_length(reserve) / ROW_BYTES).max(ROWS_MIN) as usize
+pub(super) fn wal_segment_rows_max(reserve: u64) -> usize {
+    (ballast_file_bytes(reserve) / REPLAY_BYTES_PER_ROW).max(SEGMENT_ROWS_MIN) as usize
 }
 
 /// Deletes the ballast file, which reserves disk space, if the node would otherwise lack the space to start.
 pub(super) fn remove_if_disk_full(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Result<()> {
     let available = disk.space(dir)?.available;
-    if available >= file_length(reserve) || !disk.list(dir)?.iter().any(|name| name == FILE_NAME) {
+    if available >= ballast_file_bytes(reserve) || !disk.list(dir)?.iter().any(|name| name == FILE_NAME) {
         return Ok(());
     }
     log::warn!(available, "the disk is full: deleting the ballast file to free space for this start");
@@ -50,7 +50,7 @@ pub(super) fn remove_if_disk_full(disk: &dyn Disk, dir: &Path, reserve: u64) -> 
 /// Creates the ballast file if it is missing or too short, and the disk has room for it in addition to `reserve`.
 pub(crate) fn ensure_exists(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Result<()> {
     let path = dir.join(FILE_NAME);
-    let length = file_length(reserve);
+    let length = ballast_file_bytes(reserve);
     let found = disk.open(&path).and_then(|file| file.len()).unwrap_or(0);
     if found >= length || disk.space(dir).map_or(0, |space| space.available) < reserve + length {
         return Ok(());

@@ -23,7 +23,7 @@ use matrixkv_base::{
     types::{ClusterId, StoreId},
 };
 use matrixkv_core::data_dir_lifecycle::{
-    AbandonFiles, ClearMarker, CorruptionMarker, DataDirStatus, FileFault, FilePermit, QuarantineFiles,
+    AbandonFilesPermit, ClearMarker, CorruptionMarker, DataDirStatus, FileFault, FilePermit, QuarantineFiles,
     RemoveQuarantined, UnquarantineFiles,
 };
 use matrixkv_env::Platform;
@@ -36,7 +36,7 @@ const PEERS_TEMP_FILE: &str = "store.peers-new";
 const MARKER_FILE: &str = "store.damaged";
 const ABANDONED_FILE: &str = "store.given-up";
 const QUARANTINE_PREFIX: &str = "damaged-";
-const DISPLACED_PREFIX: &str = "displaced-";
+const DISPLACED_FILE_PREFIX: &str = "displaced-";
 
 /// The stems and extensions of the files that are quarantined together.
 const ENGINE_FILE_STEMS: [&str; 2] = ["store", "prophet"];
@@ -123,7 +123,7 @@ impl CorruptionFiles {
     }
 
     /// Reads the contacts from `store.peers`. Returns `None` if the file is missing, empty or unreadable.
-    pub fn contacts(&self) -> Option<PeerContacts> {
+    pub fn read_peer_contacts(&self) -> Option<PeerContacts> {
         serde_json::from_slice(&self.env.disk().read(&self.data_dir.join(PEERS_FILE)).ok()?).ok()
     }
 
@@ -175,7 +175,7 @@ impl CorruptionFiles {
             }
         })
         .await?;
-        Ok(self.contacts().as_ref() == Some(contacts))
+        Ok(self.read_peer_contacts().as_ref() == Some(contacts))
     }
 
     pub async fn remove_contacts(&self) -> Result<(), NodeError> {
@@ -196,7 +196,7 @@ impl CorruptionFiles {
     }
 
     /// Abandons the data files by writing `store.given-up`, so that the next start quarantines them.
-    pub async fn abandon(&self, permit: FilePermit<AbandonFiles>) -> Result<(), NodeError> {
+    pub async fn abandon(&self, permit: FilePermit<AbandonFilesPermit>) -> Result<(), NodeError> {
         self.change_and_sync(move |files| files.write(ABANDONED_FILE, &permit.message)).await
     }
 
@@ -223,7 +223,7 @@ impl CorruptionFiles {
         let number = permit.number;
         let mut names = self.env.disk().list(&self.data_dir).map_err(NodeError::disk)?;
         let quarantined = format!("{QUARANTINE_PREFIX}{number}.");
-        let displaced = format!("{DISPLACED_PREFIX}{}.", next_file_set_number(&names, DISPLACED_PREFIX));
+        let displaced = format!("{DISPLACED_FILE_PREFIX}{}.", next_file_set_number(&names, DISPLACED_FILE_PREFIX));
         let pattern = format!("{displaced}*");
         // Move `store.redb` first. If a power failure left it without its WAL and value log, a retry could not open it,
         // and so could not tell which store it belongs to.

@@ -9,7 +9,7 @@ use matrixkv_base::{
     config::Config,
     log, planted,
     types::{ClusterId, ClusterVersion, DataDirVersion, Incarnation, NodeToken, ReplicaId, StoreId, User},
-    wire::{Policy, decode, encode},
+    wire::{ClusterPolicy, decode, encode},
 };
 use matrixkv_core::{
     engine::{Batch, Engine, EngineError, EngineOptions, Table},
@@ -34,7 +34,7 @@ const POLICY_KEY: &[u8] = b"policy";
 pub(crate) const RESTORE_KEY: &[u8] = b"restore";
 /// The key of a row that exists only while the node waits for its new cluster to be replicated; see
 /// [`crate::join::forming`].
-const FORMING_KEY: &[u8] = b"forming";
+const CLUSTER_FORMING_KEY: &[u8] = b"forming";
 
 pub(crate) const STORE_FILE: &str = "store.redb";
 pub(crate) const PROPHET_FILE: &str = "prophet.redb";
@@ -69,7 +69,7 @@ pub(crate) struct NodeRecord {
 impl NodeRecord {
     /// Appends an entry for this start to the data directory's version history: the incarnation (start count), and the
     /// number of write batches that the engines had when they were opened.
-    pub fn begin_version(&mut self, store: &Engine, prophet: Option<&Engine>) {
+    pub fn append_data_dir_version(&mut self, store: &Engine, prophet: Option<&Engine>) {
         let found = prophet.map_or(0, Engine::last_batch_at_open);
         let is_member = matches!(self.membership, Membership::Member(_));
         let prophet_batches = if is_member { found } else { found.max(self.prophet_batches) };
@@ -100,7 +100,7 @@ pub(crate) struct DataDir {
     pub prophet: Option<Engine>,
     pub record: NodeRecord,
     pub address_book: AddressBook,
-    pub policy: Option<Policy>,
+    pub policy: Option<ClusterPolicy>,
     /// Whether the node must reject writes because it has not yet seen its new cluster fully replicated.
     pub is_forming: bool,
     /// The restores from volume snapshots that this data directory has been through, as of this start.
@@ -142,7 +142,7 @@ impl DataDir {
             // Mark the restore name in the configuration as used. A new data directory has nothing to restore, and must
             // not wait for that restore at its next start either.
             if record.as_ref().is_none_or(|record| record.store.is_none()) {
-                restores.used_names.push(name.clone());
+                restores.used_restore_names.push(name.clone());
                 put_meta(env, &engine, RESTORE_KEY, encode(&restores)).await?;
             }
         }
@@ -150,11 +150,11 @@ impl DataDir {
         // Persist that this node is waiting for its new cluster to be replicated, before saving the node record.
         // Otherwise a crash in between would leave a data directory that appears to have finished waiting.
         if waits && record.as_ref().is_none_or(|record| record.store.is_none()) {
-            put_meta(env, &engine, FORMING_KEY, vec![1]).await?;
+            put_meta(env, &engine, CLUSTER_FORMING_KEY, vec![1]).await?;
         }
-        let is_forming = waits && engine.view().get(Table::Meta, FORMING_KEY)?.is_some();
+        let is_forming = waits && engine.view().get(Table::Meta, CLUSTER_FORMING_KEY)?.is_some();
         let mut record = record_for_start(env, config, build, record)?;
-        record.begin_version(&engine, prophet.as_ref());
+        record.append_data_dir_version(&engine, prophet.as_ref());
         let mut dir =
             DataDir { engine, prophet, record, address_book, policy, is_forming, restores, fence_reason, users };
         // Persist the new cluster version in the same write batch as the new incarnation (start count). Peers detect a
@@ -229,7 +229,7 @@ fn read_restores(engine: &Engine) -> Result<RestoreRecord, EngineError> {
 /// Returns the restore name from the `restored` configuration key, unless this data directory has already used that
 /// name.
 pub(crate) fn pending_restore_name<'a>(config: &'a Config, restores: &RestoreRecord) -> Option<&'a String> {
-    config.restored.as_ref().filter(|name| !restores.used_names.contains(name))
+    config.restored.as_ref().filter(|name| !restores.used_restore_names.contains(name))
 }
 
 /// Fails if the data directory cannot be migrated, or if it was [fenced](matrixkv_core::fencing) (barred from the
@@ -320,8 +320,8 @@ async fn open_current(
         STORE_FILE => EngineOptions {
             cache_bytes: limits.cache_bytes(),
             segment_bytes: segment_bytes(config, name),
-            segment_rows: ballast::segment_rows(limits.disk_reserve),
-            deferred_bytes: limits.deferred_bytes(),
+            segment_rows: ballast::wal_segment_rows_max(limits.disk_reserve),
+            sorted_run_bytes_max: limits.deferred_rows_bytes_max(),
             checkpoint_on_open: is_disk_short,
         },
         // Prophet's file is small.
@@ -338,13 +338,13 @@ async fn open_current(
 /// Records that the node has seen its cluster replicated, so that later starts do not wait for that again.
 pub(crate) async fn clear_forming_flag(env: &Platform, engine: &Engine) -> Result<(), EngineError> {
     let mut batch = Batch::new(engine.view());
-    batch.delete(Table::Meta, FORMING_KEY.to_vec());
+    batch.delete(Table::Meta, CLUSTER_FORMING_KEY.to_vec());
     let engine = engine.clone();
     env.offload(move || engine.commit(batch)).await
 }
 
 /// Persists the cluster's policy (its users and settings), and a separate row with the users, in one batch.
-pub(crate) async fn save_policy(env: &Platform, engine: &Engine, policy: &Policy) -> Result<(), EngineError> {
+pub(crate) async fn save_policy(env: &Platform, engine: &Engine, policy: &ClusterPolicy) -> Result<(), EngineError> {
     put_meta_rows(env, engine, vec![(POLICY_KEY, encode(policy)), (USERS_KEY, encode(&policy.users))]).await
 }
 
@@ -421,7 +421,7 @@ pub(crate) fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Lock>, NodeErr
 }
 
 /// The node's metadata rows: its record, its address book, the users and the policy.
-type NodeMetadata = (Option<NodeRecord>, AddressBook, Option<Vec<User>>, Option<Policy>);
+type NodeMetadata = (Option<NodeRecord>, AddressBook, Option<Vec<User>>, Option<ClusterPolicy>);
 
 pub(crate) fn read_metadata(engine: &Engine) -> Result<NodeMetadata, EngineError> {
     let view = engine.view();
@@ -478,7 +478,7 @@ pub(crate) fn record_for_start(
         )));
     }
     if let Membership::SecondCluster(first) = record.membership {
-        if !fencing_errors::is_disowned(config, record.incarnation) {
+        if !fencing_errors::is_incarnation_disowned(config, record.incarnation) {
             return Err(second_cluster_error(config, first, record.incarnation));
         }
         // Use a placeholder, because the authoritative replica id is in Prophet's own file.
@@ -546,11 +546,11 @@ mod tests {
         let batches = Arc::new(std::sync::atomic::AtomicU64::new(10));
         let identity = SharedIdentity::with_durable_batches(Identity::default(), vec![batches.clone()]);
         for _ in 0..2 {
-            identity.hide_batch_after(batches.fetch_add(1, Ordering::Relaxed));
-            assert_eq!(identity.durable(), 10);
+            identity.hide_last_batch_from_peers(batches.fetch_add(1, Ordering::Relaxed));
+            assert_eq!(identity.announced_batch_count(), 10);
         }
-        identity.hide_batch_after(batches.fetch_add(2, Ordering::Relaxed));
-        assert_eq!(identity.durable(), 14, "a batch other than the hidden one was committed");
+        identity.hide_last_batch_from_peers(batches.fetch_add(2, Ordering::Relaxed));
+        assert_eq!(identity.announced_batch_count(), 14, "a batch other than the hidden one was committed");
     }
 
     /// A node that has left Prophet may delete Prophet's file without being mistaken for a stale copy.
@@ -566,7 +566,7 @@ mod tests {
         put_meta(&env, &prophet, b"key", Vec::new()).await.unwrap();
         dir.record.membership = Membership::Removed(ReplicaId(1));
         dir.save(&env).await.unwrap();
-        let announced = dir.identity().durable();
+        let announced = dir.identity().announced_batch_count();
         drop((dir, prophet));
         config.prophet.prophet_node = false;
         for name in ["prophet.redb", "prophet.journal"] {
@@ -601,9 +601,9 @@ mod tests {
         let dir = open(&env, &config).await;
         let identity = dir.identity();
         let prophet = dir.prophet.clone().unwrap();
-        let before = identity.durable();
+        let before = identity.announced_batch_count();
         put_meta(&env, &prophet, b"key", Vec::new()).await.unwrap();
-        assert_eq!(identity.durable(), before + 1);
+        assert_eq!(identity.announced_batch_count(), before + 1);
         drop((dir, prophet));
         let dir = open(&env, &config).await;
         assert!(dir.record.versions.last().unwrap().batch > before);

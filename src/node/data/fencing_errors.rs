@@ -14,7 +14,7 @@ use crate::{NodeError, router::AddressBook};
 
 /// The advice for recovering a single node. It says to keep the data directory, which may hold the last copy of a write
 /// unless the other nodes serve all shards.
-const REFILL_ADVICE: &str = "If `matrixkv ctl status` on another node shows that all shards are served, move this folder away, \
+const REJOIN_AS_NEW_STORE_ADVICE: &str = "If `matrixkv ctl status` on another node shows that all shards are served, move this folder away, \
                       keep it, and start again: the node returns as a new store and gets its data from the others";
 
 /// The advice for recovering a whole cluster that was restored from volume snapshots.
@@ -25,7 +25,7 @@ const RESTORE_ADVICE: &str = "If the nodes were restored from snapshots, empty n
 /// Returns whether `incarnation` (a start count) is at or below the setting `disown-incarnation`. With that setting, an
 /// administrator declares this data directory valid, even if other nodes remember writes from that start which the
 /// directory lacks.
-pub(crate) fn is_disowned(config: &Config, incarnation: Incarnation) -> bool {
+pub(crate) fn is_incarnation_disowned(config: &Config, incarnation: Incarnation) -> bool {
     u64::from(incarnation.number()) <= config.disown_incarnation
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn saved_fence_reason(
     last_run: Incarnation,
 ) -> Option<FenceReason> {
     FenceReason::from_saved(&address_book.versions, last_run)
-        .filter(|fence_reason| config.disown_incarnation < fence_reason.disown_threshold())
+        .filter(|fence_reason| config.disown_incarnation < fence_reason.incarnation_to_override())
 }
 
 /// Fails with the node's exit error if `saved`, the result of [`saved_fence_reason`], has a reason.
@@ -49,18 +49,18 @@ pub(crate) fn ensure_not_fenced(config: &Config, saved: Option<FenceReason>) -> 
 /// peer that reported this data directory as a stale copy, or its store as removed.
 pub(crate) fn fenced_error(config: &Config, fence_reason: FenceReason, witness: &str) -> NodeError {
     let dir = config.dir_data.display().to_string();
-    let number = fence_reason.disown_threshold();
+    let number = fence_reason.incarnation_to_override();
     match fence_reason {
         FenceReason::StaleCopy(incarnation) => NodeError::Identity(format!(
             "dir-data = {dir:?} is an old copy: {witness} heard of writes in {incarnation} which this folder does not \
-             hold, so this node must not take part. {REFILL_ADVICE}. {RESTORE_ADVICE}. If this folder is the original and a copy has run \
+             hold, so this node must not take part. {REJOIN_AS_NEW_STORE_ADVICE}. {RESTORE_ADVICE}. If this folder is the original and a copy has run \
              in its place, disown-incarnation = {number} lets it start and gives up what the copy has acknowledged; read \
              docs/reference/copies.md first"
         )),
-        FenceReason::GivenUp(_) => NodeError::StoreRemoved(format!(
+        FenceReason::RemovedOrDeclaredLost(_) => NodeError::StoreRemoved(format!(
             "dir-data = {dir:?} belongs to a store that an administrator removed or gave up as lost: {witness} says so. \
              Its shards went on without it since it was removed from the cluster, so it must not take part. It may have \
-             writes that a recovery has lost. {REFILL_ADVICE}. To undo a recovery, stop the nodes that went on, and start the \
+             writes that a recovery has lost. {REJOIN_AS_NEW_STORE_ADVICE}. To undo a recovery, stop the nodes that went on, and start the \
              others with disown-incarnation = {number}; read docs/reference/copies.md first"
         )),
     }
@@ -75,16 +75,16 @@ pub(crate) fn forked_log_error(config: &Config, LogDivergence { shard, index }: 
         "dir-data = {dir:?} has a forked log: the leader of {group} has another entry at index {index} than this node \
          has committed, so the other nodes went on from older data. This folder may have the only copy of acknowledged \
          writes, which `matrixkv inspect --rows` prints. {RESTORE_ADVICE}. That discards the writes since the restore. You can also go \
-         on without the writes of this folder. {REFILL_ADVICE}"
+         on without the writes of this folder. {REJOIN_AS_NEW_STORE_ADVICE}"
     ))
 }
 
 /// Formats the store `name` with the reason why this node ignores it, for the log and `ctl status`.
 pub(crate) fn describe_ignored(name: &str, reason: IgnoreReason) -> String {
     match reason {
-        IgnoreReason::Objects => format!("{name}, whose data folder is of another history and refuses this one"),
-        IgnoreReason::IsGone => format!("{name}, which was removed or given up and still runs"),
-        IgnoreReason::Unproven => format!("{name}, whose data folder is an old copy or has not been compared yet"),
+        IgnoreReason::RejectsOurDataDir => format!("{name}, whose data folder is of another history and refuses this one"),
+        IgnoreReason::RemovedOrDeclaredLost => format!("{name}, which was removed or given up and still runs"),
+        IgnoreReason::HandshakeIncomplete => format!("{name}, whose data folder is an old copy or has not been compared yet"),
     }
 }
 

@@ -45,14 +45,14 @@ const CLOCK_JUMP_TICKS_MAX: u32 = 10;
 /// The number of ticks for which the driver keeps running while a sync is queued behind the engine's own flush. Such a
 /// disk is busy rather than stalled, and an election would only fail the writes in flight. Meanwhile the shards commit
 /// with a quorum of followers.
-const SYNC_BEHIND_FLUSH_TICKS_MAX: u32 = 30;
+const FLUSH_BLOCKED_SYNC_TICKS_MAX: u32 = 30;
 
 /// A state machine that [`drive`] can run: Store or Prophet.
 pub(crate) trait DrivenMachine: Send + 'static {
     type Input: Send + 'static;
     type Send: Send + 'static;
     /// Whether the state machine can keep working while a batch is being synced.
-    const MAY_STAGE: bool = false;
+    const CAN_WORK_DURING_SYNC: bool = false;
 
     fn tick() -> Self::Input;
     /// Returns the input that reports free disk space after a commit, or `None` if the state machine has no such input.
@@ -86,7 +86,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
     }
     /// Returns whether the next [`Self::ready`] will do a slice of background work, such as copying snapshot rows,
     /// while clients are using the state machine.
-    fn is_copying_under_load(&self) -> bool {
+    fn has_background_work_under_load(&self) -> bool {
         false
     }
     /// Throttles or releases new writes according to the flush lag. Returns the number of throttled writes that were
@@ -103,7 +103,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
         None
     }
     /// Reports the reusable bytes inside the data files, and the free disk space in bytes that the next flush may need.
-    fn set_slack(&mut self, _bytes: u64, _flush_bytes: u64) {}
+    fn report_reclaimable_space(&mut self, _bytes: u64, _flush_bytes: u64) {}
 }
 
 /// The output of one ready cycle, as returned by [`DrivenMachine::ready`].
@@ -154,7 +154,7 @@ pub(crate) async fn drive<M: DrivenMachine>(
         steady_clock,
         next_tick,
         last_flushing_at: Instant::default(),
-        backlog_sync_deadline: Instant::default(),
+        slow_sync_tolerated_until: Instant::default(),
         view: None,
         syncs,
         pacer,
@@ -180,7 +180,7 @@ struct Driver<M: DrivenMachine, D> {
     last_flushing_at: Instant,
     /// After a sync has waited for a flush, the next sync has a backlog of entries to write. A sync that starts by this
     /// time may therefore be slow without counting as a stalled disk.
-    backlog_sync_deadline: Instant,
+    slow_sync_tolerated_until: Instant,
     /// A cached read snapshot of the engine, to reuse in the next ready cycle. It stays valid because other tasks
     /// commit only rows of [`Table::Meta`](matrixkv_core::engine::Table::Meta), which no state machine reads.
     view: Option<View>,
@@ -209,7 +209,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let lag = self.engine.flush_lag();
         let now = self.machine_time(clock);
         let released = self.machine.throttle_writes(now, lag);
-        self.setup.metrics.throttled_writes(released as u64);
+        self.setup.metrics.record_throttled_writes(released as u64);
         let throttle_recheck_at = self.machine.has_throttled_writes().then(|| clock + FLUSH_POLL_INTERVAL);
         let end = pause
             .filter(|_| is_copying_paused)
@@ -280,7 +280,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         }
         let has_work = self.machine.has_work();
         if has_work {
-            let began = self.machine.is_copying_under_load().then(|| self.env.now());
+            let began = self.machine.has_background_work_under_load().then(|| self.env.now());
             self.run_cycle().await?;
             began.into_iter().for_each(|began| self.pacer.pause_after_slice(began, self.env.now()));
         }
@@ -304,10 +304,10 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         // The flush may have finished by now, while this sync is still queued behind its last write.
         let waits_for_flush = self.last_flushing_at >= began;
         if waits_for_flush {
-            self.backlog_sync_deadline = now + tick;
+            self.slow_sync_tolerated_until = now + tick;
         }
-        let is_delay_expected = waits_for_flush || began <= self.backlog_sync_deadline;
-        let may_continue = is_delay_expected && now.since(began) < tick * SYNC_BEHIND_FLUSH_TICKS_MAX;
+        let is_delay_expected = waits_for_flush || began <= self.slow_sync_tolerated_until;
+        let may_continue = is_delay_expected && now.since(began) < tick * FLUSH_BLOCKED_SYNC_TICKS_MAX;
         probe!(Commits, may_continue, "a store goes on while a sync waits behind its flush");
         !may_continue
     }
@@ -320,12 +320,12 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         // Drop the cached read snapshot, which would keep the engine from reusing freed pages.
         self.view = None;
         // Check for a failed flush, since an idle store has no commit that would notice the error.
-        self.engine.check().inspect_err(|error| self.report_disk_error(error))?;
+        self.engine.check_disk_health().inspect_err(|error| self.report_disk_error(error))?;
         let now = self.machine_time(clock);
         self.machine.step(now, M::tick());
         if let Some(slack) = self.setup.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes())
         {
-            self.machine.set_slack(slack, self.engine.space_needed_for_flush(self.setup.disk_reserve));
+            self.machine.report_reclaimable_space(slack, self.engine.space_needed_for_flush(self.setup.disk_reserve));
         }
         Ok(())
     }
@@ -357,10 +357,10 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let must_sync = batch.must_sync();
         let durable = self.engine.last_durable();
         if batch.is_empty() {
-            self.view = Some(batch.into_view()).filter(|view| !view.has_stale_gaps());
+            self.view = Some(batch.into_view()).filter(|view| !view.has_new_deleted_ranges());
         } else {
-            trace_events.iter().filter_map(TraceEvent::before_commit).for_each(|event| self.env.observe(&event));
-            match if M::MAY_STAGE && !batch.must_wait_for_sync() { self.engine.stage(batch) } else { Err(batch) } {
+            trace_events.iter().filter_map(TraceEvent::precursor_event).for_each(|event| self.env.observe(&event));
+            match if M::CAN_WORK_DURING_SYNC && !batch.must_wait_for_sync() { self.engine.stage(batch) } else { Err(batch) } {
                 Ok(number) => staged = must_sync.then_some(number),
                 Err(batch) => space = self.commit(batch).await.inspect_err(|error| self.report_disk_error(error))?,
             }
@@ -426,7 +426,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let space = self.env.offload_to(pool, work).await?;
         self.setup.metrics.record_commit(self.env.now().since(began));
         if self.engine.forced_checkpoints() > checkpoints_before {
-            self.env.observe(&TraceEvent::Disk(DiskEvent::WroteThrough(self.setup.flusher.file)));
+            self.env.observe(&TraceEvent::Disk(DiskEvent::CommitBypassedWal(self.setup.flusher.file)));
         }
         if must_sync {
             self.syncs.on_sync_commit();

@@ -30,7 +30,7 @@ pub(crate) struct Flusher {
     pub file: &'static str,
     path: PathBuf,
     /// The disk space in bytes to keep free (`limits.disk-reserve`).
-    reserve: u64,
+    disk_reserve_bytes: u64,
     state: Arc<Mutex<FlusherState>>,
     last_reclaim_check: Instant,
 }
@@ -45,12 +45,12 @@ struct FlusherState {
     pending_reclaim_check: Option<Option<LiveBytes>>,
     /// The reusable bytes inside the data files, as measured by the last check. `None` once the driver has taken the
     /// value.
-    slack: Option<u64>,
+    reusable_file_bytes: Option<u64>,
     shrinking: Option<ShrinkJob>,
 }
 
 impl FlusherState {
-    fn advance(&mut self, shrinking: ShrinkJob) {
+    fn record_shrink_progress(&mut self, shrinking: ShrinkJob) {
         self.shrinking = Some(shrinking).filter(|shrinking| !shrinking.is_done());
         if shrinking.is_done() {
             self.reclaimer.on_shrink_done(&shrinking);
@@ -71,13 +71,13 @@ impl Flusher {
             is_writing: false,
             reclaimer,
             pending_reclaim_check: None,
-            slack: None,
+            reusable_file_bytes: None,
             shrinking: None,
         };
         Flusher {
             file,
             path: dir.join(file),
-            reserve: limits.disk_reserve,
+            disk_reserve_bytes: limits.disk_reserve,
             state: Arc::new(Mutex::new(state)),
             last_reclaim_check: Instant::default(),
         }
@@ -103,7 +103,7 @@ impl Flusher {
             (self.last_reclaim_check, state.pending_reclaim_check) = (env.now(), Some(live));
         }
         let has_work = state.pending_reclaim_check.is_some() || engine.can_release_space();
-        let slack = state.slack.take();
+        let slack = state.reusable_file_bytes.take();
         drop(state);
         if has_work {
             self.spawn(env, engine);
@@ -120,7 +120,7 @@ impl Flusher {
             engine: engine.clone(),
             file: self.file,
             path: self.path.clone(),
-            reserve: self.reserve,
+            reserve: self.disk_reserve_bytes,
             state: self.state.clone(),
         };
         env.spawn("flush", async move {
@@ -162,7 +162,7 @@ impl FlushTask {
                     move || engine.check_slack(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer));
                 let ((slack, new_shrink_job), reclaimer) = self.env.offload(slack_check).await?;
                 let mut state = lock(&self.state);
-                (state.reclaimer, state.slack, state.shrinking) =
+                (state.reclaimer, state.reusable_file_bytes, state.shrinking) =
                     (reclaimer, Some(slack), shrinking.or(new_shrink_job));
             } else if engine.must_flush() {
                 self.flush().await?;
@@ -170,9 +170,9 @@ impl FlushTask {
                 buggify!(DiskSpace, "file-shrinking-late");
                 let began = self.env.now();
                 let shrinking = self.env.offload(move || engine.shrink(&*disk, &path, shrinking)).await?;
-                lock(&self.state).advance(shrinking);
+                lock(&self.state).record_shrink_progress(shrinking);
                 self.env.sleep(self.env.now().since(began).min(PAUSE_MIN)).await;
-            } else if engine.must_index() && self.has_space() {
+            } else if engine.is_index_incomplete() && self.has_space() {
                 let began = self.env.now();
                 self.env.offload(move || engine.build_index_step()).await?;
                 self.env.sleep(self.env.now().since(began).min(PAUSE_MAX)).await;
@@ -198,7 +198,7 @@ impl FlushTask {
             buggify!(Engine, "flush-part-late");
             let began = env.now();
             let engine = self.engine.clone();
-            let part = move || engine.flush().map(|has_more| (has_more, engine.is_flush_ahead()));
+            let part = move || engine.flush().map(|has_more| (has_more, engine.is_flush_ahead_of_writes()));
             match env.offload(part).await? {
                 (false, _) => {
                     env.observe(&TraceEvent::Disk(DiskEvent::Flushed(self.file)));

@@ -9,9 +9,9 @@ use crate::budget::semaphore;
 
 /// Every n-th input is taken from the queue of client requests if possible, so that a flood of other inputs cannot
 /// starve clients.
-const CLIENT_REQUEST_PERIOD: u32 = 4;
+const PREFER_CLIENT_EVERY_NTH_INPUT: u32 = 4;
 /// A request counts as small if its size is at most the inbox's byte limit divided by this number.
-const SMALL_REQUEST_DIVISOR: usize = 1024;
+const SMALL_REQUEST_INBOX_DIVISOR: usize = 1024;
 
 /// A queued input, with one permit for each of its bytes.
 type QueuedInput<I> = (I, OwnedSemaphorePermit);
@@ -51,7 +51,7 @@ impl<I> InboxSender<I> {
     /// limit free for other inputs, and a small one a quarter.
     pub fn send_request(&self, bytes: usize, input: I) -> bool {
         let headroom =
-            if bytes > self.bytes_max / SMALL_REQUEST_DIVISOR { self.bytes_max / 2 } else { self.bytes_max / 4 };
+            if bytes > self.bytes_max / SMALL_REQUEST_INBOX_DIVISOR { self.bytes_max / 2 } else { self.bytes_max / 4 };
         let fits = self.byte_permits.available_permits() >= (bytes + headroom).min(self.bytes_max);
         fits && self.put(&self.requests, bytes, input)
     }
@@ -92,7 +92,7 @@ impl<I> Inbox<I> {
 
     /// Returns the next input with its size in bytes, without waiting.
     pub fn try_recv(&mut self) -> Result<(I, usize), mpsc::error::TryRecvError> {
-        let [first, second] = match self.received_count.wrapping_add(1).is_multiple_of(CLIENT_REQUEST_PERIOD) {
+        let [first, second] = match self.received_count.wrapping_add(1).is_multiple_of(PREFER_CLIENT_EVERY_NTH_INPUT) {
             true => [&mut self.requests, &mut self.queue],
             false => [&mut self.queue, &mut self.requests],
         };

@@ -33,7 +33,7 @@ struct InFlightSync {
 /// A driver's background syncs, and the output that waits for them. At most one sync is in flight.
 pub(super) struct SyncQueue<S> {
     /// The number of the last staged (written but not yet durable) batch that needs a sync.
-    needed_batch: u64,
+    last_batch_needing_sync: u64,
     /// The last batch that has been synced.
     pub durable_batch: u64,
     in_flight: Option<InFlightSync>,
@@ -43,23 +43,23 @@ pub(super) struct SyncQueue<S> {
 
 impl<S> SyncQueue<S> {
     pub fn new() -> SyncQueue<S> {
-        SyncQueue { needed_batch: 0, durable_batch: 0, in_flight: None, completed: None, held: VecDeque::new() }
+        SyncQueue { last_batch_needing_sync: 0, durable_batch: 0, in_flight: None, completed: None, held: VecDeque::new() }
     }
 
     /// Records that the staged (written but not yet durable) `batch` needs a sync.
     pub fn require_sync(&mut self, batch: u64) {
-        self.needed_batch = batch;
+        self.last_batch_needing_sync = batch;
     }
 
     /// Records that a synchronous commit has made all staged batches durable.
     pub fn on_sync_commit(&mut self) {
-        self.durable_batch = self.durable_batch.max(self.needed_batch);
+        self.durable_batch = self.durable_batch.max(self.last_batch_needing_sync);
     }
 
     /// Starts a sync if one is needed and none is in flight. With `writes_all`, staged batches that need no sync are
     /// written out as well.
     pub fn start_if_needed(&mut self, env: &Platform, engine: &Engine, dir: &Path, writes_all: bool) {
-        let must_sync = self.needed_batch > self.durable_batch;
+        let must_sync = self.last_batch_needing_sync > self.durable_batch;
         if self.in_flight.is_some() || self.completed.is_some() || !(must_sync || writes_all && engine.has_staged()) {
             return;
         }
@@ -68,7 +68,7 @@ impl<S> SyncQueue<S> {
         let dir = dir.to_owned();
         let work = env.offload(move || engine.sync(must_sync).map(|()| disk.space(&dir).ok()));
         self.in_flight =
-            Some(InFlightSync { work: Box::pin(work), started_at: env.now(), covered_batch: self.needed_batch });
+            Some(InFlightSync { work: Box::pin(work), started_at: env.now(), covered_batch: self.last_batch_needing_sync });
     }
 
     /// Returns the start time of the sync in flight, if there is one.
@@ -81,7 +81,7 @@ impl<S> SyncQueue<S> {
         match &mut self.in_flight {
             Some(InFlightSync { work, started_at, covered_batch }) => {
                 self.completed = Some((work.await, *started_at));
-                planted!(SyncCoversLater, *covered_batch = self.needed_batch);
+                planted!(SyncCoversLater, *covered_batch = self.last_batch_needing_sync);
                 self.durable_batch = self.durable_batch.max(*covered_batch);
                 self.in_flight = None;
             }
@@ -102,7 +102,7 @@ impl<S> SyncQueue<S> {
     /// durable.
     pub fn hold(&mut self, sends: Vec<S>, trace_events: Vec<TraceEvent>) {
         if !sends.is_empty() || !trace_events.is_empty() {
-            self.held.push_back(HeldOutput { batch: self.needed_batch, sends, trace_events });
+            self.held.push_back(HeldOutput { batch: self.last_batch_needing_sync, sends, trace_events });
         }
     }
 

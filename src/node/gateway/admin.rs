@@ -93,7 +93,7 @@ impl Admin {
         let loss = if accepts_loss { ", and accept its losses" } else { "" };
         let description = format!("go on with the restore {name:?} without {without:?}{loss}");
         self.audit_repeated(&description, &description);
-        match self.status.restore().wait.as_mut().filter(|wait| wait.name() == name) {
+        match self.status.restore_state().wait.as_mut().filter(|wait| wait.name() == name) {
             Some(wait) => wait.confirm(without, accepts_loss).map_err(Error::invalid),
             None => Err(Error::invalid(format!("this node does not wait for a restore named {name:?}"))),
         }
@@ -110,7 +110,7 @@ impl Admin {
     /// store's disk report.
     pub async fn verify(&self, deletes_lost: bool) -> Vec<(StoreInfo, Option<DiskReport>)> {
         let (request, action) = match deletes_lost {
-            true => (DiskRequest::Discard, "delete the keys with lost values"),
+            true => (DiskRequest::DiscardLostValues, "delete the keys with lost values"),
             false => (DiskRequest::Verify, "verify all data"),
         };
         self.audit(&action);

@@ -36,7 +36,7 @@ const ROUNDS_MAX: Threshold<usize> = threshold!("scan-rounds", 3);
 const LOCK_WAITS_MAX: usize = 3;
 /// Limits the time that an atomic scan spends rereading changed pages to the request deadline divided by this number.
 /// After that, the scan falls back to a consistent snapshot. The limit matters on slow disks.
-const ROUNDS_DEADLINE_DIVISOR: u32 = 10;
+const REREAD_DEADLINE_DIVISOR: u32 = 10;
 /// Maximum number of concurrent change checks for one scan.
 const CONCURRENT_CHECKS_MAX: usize = 128;
 
@@ -123,18 +123,18 @@ type PageRows = Vec<(Bytes, Bytes)>;
 #[derive(Default)]
 struct ScanRounds {
     /// The per-shard pages that were unchanged at their last check and need not be read again, by start key.
-    unchanged: BTreeMap<Vec<u8>, (CollectedPage, PageRows)>,
+    unchanged_pages: BTreeMap<Vec<u8>, (CollectedPage, PageRows)>,
     lock_waits: usize,
 }
 
 impl ScanRounds {
     /// Takes a page from an earlier round that is still unchanged, if one begins where `request` does and fits its
     /// limits. Otherwise narrows `request` so that it stops at the next unchanged page.
-    fn reuse(&mut self, request: &mut PageRequest) -> Option<ScanPart> {
+    fn take_unchanged_part(&mut self, request: &mut PageRequest) -> Option<ScanPart> {
         let order = request.order;
         while let Some(first) = match order {
-            Order::Ascending => self.unchanged.first_entry(),
-            Order::Descending => self.unchanged.last_entry(),
+            Order::Ascending => self.unchanged_pages.first_entry(),
+            Order::Descending => self.unchanged_pages.last_entry(),
         } {
             let (CollectedPage { range, .. }, rows) = first.get();
             if !range.overlaps(&request.range) {
@@ -181,7 +181,7 @@ impl Gateway {
         selection: ScanSelection<'_>,
     ) -> Result<ScanPage, Error> {
         ranges.retain(|range| range.contains(&range.start));
-        match self.read_and_check(&ranges, selection).await? {
+        match self.read_until_unchanged(&ranges, selection).await? {
             Some(found) => Ok(found),
             None => Box::pin(self.read_shared_snapshot(&ranges, selection)).await,
         }
@@ -189,7 +189,7 @@ impl Gateway {
 
     /// Reads a page from each shard and then checks all pages for changes, in up to [`ROUNDS_MAX`] rounds. Returns
     /// `None` if the keys keep changing.
-    async fn read_and_check(
+    async fn read_until_unchanged(
         &self,
         ranges: &[KeyRange],
         selection: ScanSelection<'_>,
@@ -205,8 +205,8 @@ impl Gateway {
                 return Ok(Some(found));
             }
             let give_up_at =
-                *give_up_at.get_or_insert(self.env.now() + self.router.deadline() / ROUNDS_DEADLINE_DIVISOR);
-            let unchanged = self.check_parts(&parts).await?;
+                *give_up_at.get_or_insert(self.env.now() + self.router.request_deadline() / REREAD_DEADLINE_DIVISOR);
+            let unchanged = self.are_pages_unchanged(&parts).await?;
             if !unchanged.contains(&false) {
                 probe!(Reads, round > 0, "a scan finds one moment after it has read a changed part again");
                 return Ok(Some(found));
@@ -214,12 +214,12 @@ impl Gateway {
             if self.env.now() >= give_up_at {
                 break;
             }
-            rounds.unchanged.clear();
+            rounds.unchanged_pages.clear();
             let mut rows = found.rows.into_iter();
             for (part, is_unchanged) in parts.into_iter().zip(unchanged) {
                 let part_rows = rows.by_ref().take(part.row_count).collect();
                 if is_unchanged {
-                    rounds.unchanged.insert(part.range.start.clone(), (part, part_rows));
+                    rounds.unchanged_pages.insert(part.range.start.clone(), (part, part_rows));
                 }
             }
         }
@@ -238,7 +238,7 @@ impl Gateway {
         let mut collector = selection.new_collector(ranges);
         let mut parts = Vec::new();
         while let Some(mut request) = selection.next_page(&collector) {
-            let part = match rounds.reuse(&mut request) {
+            let part = match rounds.take_unchanged_part(&mut request) {
                 Some(part) => part,
                 None => {
                     // The first page needs no revision if it turns out to be the only one, because a single atomic page
@@ -262,7 +262,7 @@ impl Gateway {
     }
 
     /// Returns, for each of the per-shard pages in `parts`, whether its keys are unchanged since it was read.
-    async fn check_parts(&self, parts: &[CollectedPage]) -> Result<Vec<bool>, Error> {
+    async fn are_pages_unchanged(&self, parts: &[CollectedPage]) -> Result<Vec<bool>, Error> {
         let spans = parts.iter().map(|part| Some(Span { range: part.range.clone(), revision: part.revision? }));
         let checks = stream::iter(Vec::from_iter(spans)).map(|span| async move {
             match span {
@@ -277,7 +277,7 @@ impl Gateway {
         probe!(Reads, "a scan of busy keys reads a shared cut");
         let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(ScanPage::default()) };
         let needed = KeyRange { start: first.start.clone(), end: last.end.clone() };
-        let deadline = self.env.now() + self.router.deadline();
+        let deadline = self.env.now() + self.router.request_deadline();
         let error = loop {
             let handle = match self.snapshots.acquire_shared(&needed, deadline).await {
                 Ok(handle) => handle,

@@ -25,7 +25,7 @@ impl Gateway {
     /// Audits a request that `matrixkv ctl` sends many times for one command, even after a success. The console's
     /// timeline gets a single event, with the text `description`.
     pub(super) fn audit_repeated(&self, command: &dyn Debug, description: &str) {
-        self.metrics.telemetry.open_command(self.env.now(), &self.timeline_message(description));
+        self.metrics.telemetry.record_command_start(self.env.now(), &self.timeline_message(description));
         self.log_command(command);
     }
 
@@ -40,7 +40,7 @@ impl Gateway {
         self.audit_repeated(command, description);
         let result = request.await;
         if !result.as_ref().is_err_and(|error| error.is_transient() || error.is_unknown()) {
-            self.metrics.telemetry.close_command(&self.timeline_message(description));
+            self.metrics.telemetry.mark_command_finished(&self.timeline_message(description));
         }
         result
     }

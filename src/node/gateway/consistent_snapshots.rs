@@ -5,7 +5,7 @@ use futures_util::future::BoxFuture;
 use matrixkv_base::{
     types::{Incarnation, KeyRange, Order, Role, StoreId},
     wire::{
-        ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotRow, Exported, PinnedViewId, ScanDetail,
+        ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotRow, ExportedPage, PinnedViewId, ScanDetail,
         TimedValue, encoded_bytes,
     },
 };
@@ -30,7 +30,7 @@ impl Gateway {
         // After a restore from volume snapshots, etcd keyspaces may be inconsistent. A backup must wait for their
         // repair.
         let is_restored = self.router.address_book().last_restore_first_id().is_some();
-        if may_back_up && is_restored && self.router.is_reserved().await? {
+        if may_back_up && is_restored && self.router.is_etcd_range_reserved().await? {
             self.wait_for_keyspace_repair().await?;
         }
         self.measure("cut", self.snapshots.begin(&KeyRange::default(), self.caller.name(), may_back_up)).await
@@ -107,7 +107,7 @@ impl Gateway {
         let page = self.snapshots.page_with_detail(snapshot, detail, range, order, rows_max, bytes_max).await?;
         let row_value = |(value, millis_left)| match detail {
             ScanDetail::Values => value,
-            ScanDetail::Timed => TimedValue { value, millis_left, stamp: page.stamp }.into_row(),
+            ScanDetail::ValuesWithTtls => TimedValue { value, millis_left, stamp: page.ttl_base_unix_ms }.into_row(),
             _ => Bytes::new(),
         };
         Ok((page.rows.into_iter().filter_map(|row| Some((row.key, row_value(row.content?)))).collect(), page.next))
@@ -185,7 +185,7 @@ impl Gateway {
         snapshot: ConsistentSnapshotId,
         from: Bytes,
         bytes_max: u32,
-    ) -> Result<Exported, Error> {
+    ) -> Result<ExportedPage, Error> {
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
         let mut page = self
             .export_snapshot_page(self.snapshots.page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
@@ -199,8 +199,8 @@ impl Gateway {
     pub(super) async fn export_snapshot_page(
         &self,
         reading: BoxFuture<'_, Result<ConsistentSnapshotPage, Error>>,
-    ) -> Result<Exported, Error> {
-        let ConsistentSnapshotPage { rows: found, next, end, stamp } =
+    ) -> Result<ExportedPage, Error> {
+        let ConsistentSnapshotPage { rows: found, next, end, ttl_base_unix_ms: stamp } =
             self.measure_with_key("export", KeyAndSize::default(), encoded_bytes, reading).await?;
         let mut rows = Vec::new();
         let mut ttls = Vec::new();
@@ -209,6 +209,6 @@ impl Gateway {
             ttls.extend(millis_left.map(|millis| (rows.len(), millis)));
             rows.push((key, value));
         }
-        Ok(Exported { rows, end, next: next.map(|next| (next, NO_VIEW)), ttls: Some(ttls), stamp })
+        Ok(ExportedPage { rows, end, next: next.map(|next| (next, NO_VIEW)), ttls: Some(ttls), ttl_base_unix_millis: stamp })
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     config::ClusterSettings,
     types::{KeyRange, Order, Role, User},
-    wire::{ChangedKeys, ConsistentSnapshotId, Exported, PinnedViewId, ProphetRequest, RangeOp},
+    wire::{ChangedKeys, ConsistentSnapshotId, ExportedPage, PinnedViewId, ProphetRequest, RangeOp},
 };
 use matrixkv_env::within;
 
@@ -23,7 +23,7 @@ const PROPHET_TIMEOUT: Duration = Duration::from_secs(3);
 /// no version of the source cluster. The generation is the high part of a key's version, and each recovery from quorum
 /// loss increments it. The source cluster may have gone through recoveries since the backup, or may do so in the
 /// future.
-const GENERATIONS_SKIPPED: u64 = 16;
+const RESTORE_VERSION_GENERATION_GAP: u64 = 16;
 
 /// A gateway whose caller has permission to make backups.
 pub struct Exporter(Gateway);
@@ -61,7 +61,7 @@ impl Exporter {
         view: Option<PinnedViewId>,
         snapshot: Option<ConsistentSnapshotId>,
         bytes_max: u32,
-    ) -> Result<Exported, Error> {
+    ) -> Result<ExportedPage, Error> {
         if from.is_empty() && view.is_none() {
             self.audit(&"export all keys");
         }
@@ -93,7 +93,7 @@ impl Exporter {
         snapshot: ConsistentSnapshotId,
         keys: Vec<Bytes>,
         bytes_max: u32,
-    ) -> Result<Exported, Error> {
+    ) -> Result<ExportedPage, Error> {
         self.export_snapshot_page(Box::pin(self.snapshots.rows(snapshot, keys, bytes_max))).await
     }
 
@@ -103,7 +103,7 @@ impl Exporter {
         snapshot: ConsistentSnapshotId,
         range: KeyRange,
         bytes_max: u32,
-    ) -> Result<Exported, Error> {
+    ) -> Result<ExportedPage, Error> {
         self.export_snapshot_page(self.snapshots.page(snapshot, range, Order::Ascending, u32::MAX, bytes_max)).await
     }
 
@@ -127,14 +127,14 @@ impl Exporter {
 
     /// Prepares a restore by raising all future key versions above those of the backup's cluster, which had reached
     /// `generation`. Requires the admin role.
-    pub async fn skip_generations(&self, generation: u64) -> Result<(), Error> {
+    pub async fn raise_generation_above(&self, generation: u64) -> Result<(), Error> {
         self.caller.require_role(Role::Admin)?;
-        let highest = RangeOp::GENERATION_MAX - GENERATIONS_SKIPPED;
+        let highest = RangeOp::KEY_VERSION_GENERATION_MAX - RESTORE_VERSION_GENERATION_GAP;
         if generation > highest {
             return Err(Error::invalid(format!("generation must be between 0 and {highest}, got {generation}")));
         }
         self.audit(&format!("skip the versions of generation {generation}, for a restore"));
-        self.router.raise_generation(generation + GENERATIONS_SKIPPED).await?;
+        self.router.raise_generation(generation + RESTORE_VERSION_GENERATION_GAP).await?;
         // Refresh this node's copy of the policy (users and settings), so that the change survives a recovery of
         // Prophet.
         self.access.users_stale.notify_one();
@@ -149,7 +149,7 @@ impl Exporter {
         self.router.send_prophet_command(ProphetRequest::RecordBackup(time)).await?;
         // Update the metric right away. Prophet's leader exports the new time only after its next periodic health
         // check.
-        self.metrics.last_backup(time);
+        self.metrics.set_last_backup_time(time);
         Ok(())
     }
 
@@ -160,7 +160,7 @@ impl Exporter {
         let too_old = || Error::new(Cause::Invalid, "age-ms is too large: the restore point would be before 1970");
         let time = self.env.unix_time().checked_sub(age).ok_or_else(too_old)?.as_secs();
         self.router.send_prophet_command(ProphetRequest::RecordRestorePoint(time)).await?;
-        self.metrics.last_restore_point(time);
+        self.metrics.set_last_restore_point(time);
         Ok(())
     }
 }

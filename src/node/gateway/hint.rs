@@ -31,7 +31,7 @@ impl Gateway {
 
 /// Returns the part of a shard's `range` around `key` that a route hint may reveal to `caller`.
 fn visible_range(caller: &Caller, range: KeyRange, key: &[u8]) -> Option<KeyRange> {
-    let mut part = caller.readable(range).ok()?.into_iter().find(|part| part.contains(key))?;
+    let mut part = caller.readable_ranges(range).ok()?.into_iter().find(|part| part.contains(key))?;
     // Truncate a boundary inside the etcd layer's range, because it would reveal a key name.
     if is_reserved_key(&part.end) {
         part.end.truncate(RESERVED.len());

@@ -1,7 +1,7 @@
 //! The key and size that are recorded when a request is [measured](super::measure).
 
 use bytes::Bytes;
-use matrixkv_base::wire::{Exported, Op, OpResult};
+use matrixkv_base::wire::{ExportedPage, Op, OpResult};
 
 /// What the metrics record about a request: its first key, and the total bytes of its keys and values.
 #[derive(Default)]
@@ -22,7 +22,7 @@ impl KeyAndSize {
 pub(super) fn response_bytes(response: &OpResult) -> usize {
     match response {
         OpResult::Found(Some(found), _) => found.value.len(),
-        OpResult::Rows { rows, .. } | OpResult::Exported(Exported { rows, .. }) => {
+        OpResult::Rows { rows, .. } | OpResult::Exported(ExportedPage { rows, .. }) => {
             rows.iter().map(|(key, value)| key.len() + value.len()).sum()
         }
         _ => 0,

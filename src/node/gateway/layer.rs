@@ -30,7 +30,7 @@ impl Gateway {
     /// `limits.disk-reserve`.
     pub async fn transact_for_etcd(&self, program: Program, may_use_reserve: bool) -> Result<ProgramResult, Error> {
         self.router.require_store()?;
-        let txn = self.transactions.prepare(program, None, CommitSizeLimit::Large, |_, _| Ok(()))?;
+        let txn = self.transactions.prepare(program, None, CommitSizeLimit::WholeEntry, |_, _| Ok(()))?;
         if may_use_reserve {
             Box::pin(self.transactions.run_with_disk_reserve(&txn)).await
         } else {
@@ -53,7 +53,7 @@ impl Gateway {
     /// Updates the watch metrics: `watchers` is the change in the number of watchers, and `events` the number of events
     /// sent.
     pub fn record_watch_metrics(&self, watchers: i64, events: u64) {
-        self.metrics.watchers(watchers);
-        self.metrics.watch_events(events, 0);
+        self.metrics.adjust_watcher_count(watchers);
+        self.metrics.record_watch_events(events, 0);
     }
 }

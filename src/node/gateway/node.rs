@@ -62,7 +62,7 @@ impl Gateway {
         if let Some((problem, reason)) = checks[0].problem.as_mut().zip(self.access.why_not_joined()) {
             *problem += &format!(": {reason}");
         }
-        if let Some(reason) = self.access.missing_admin() {
+        if let Some(reason) = self.access.missing_admin_reason() {
             checks.push(ReadinessCheck { name: "users", is_required: true, problem: Some(reason.into()) });
         }
         if is_ready(&checks) {
@@ -123,7 +123,7 @@ impl Gateway {
             calls.push(rpc.call(
                 Channel::Client,
                 address,
-                Request::ScanCursor(number),
+                Request::ResolveScanCursor(number),
                 rpc.extend_timeout(CURSOR_LOOKUP_TIMEOUT),
             ));
         }

@@ -17,7 +17,7 @@ use matrixkv_base::{
     log, planted,
     probe::probe,
     types::{ClusterVersion, KeyRange, reserved::is_reserved_key},
-    wire::{Exported, Found, Op, PinnedViewId, Read, Write, WriteId, Written},
+    wire::{ExportedPage, FoundValue, Op, PinnedViewId, Read, Write, WriteId, Written},
 };
 use matrixkv_env::{Platform, Signal};
 
@@ -145,7 +145,7 @@ impl Drop for CounterGuard<'_> {
 pub enum Overloaded {
     /// The node's limit, given here, is reached.
     #[error("overloaded: {0} requests are in flight (limits.requests-in-flight-max)")]
-    Node(usize),
+    NodeLimitReached(usize),
     /// The limit for the caller's address, given here, is reached.
     #[error("overloaded: {0} requests from this address are in flight (limits.requests-per-client-max)")]
     Client(usize),
@@ -244,7 +244,7 @@ impl Gateway {
 
     /// Deletes the keys in `range`. Fails unless the caller may write all of them.
     pub async fn delete_range(&self, range: KeyRange) -> Result<(), Error> {
-        if !range.subtract(self.caller.restrict_to_writable()?.readable(range.clone())?).is_empty() {
+        if !range.subtract(self.caller.restrict_to_writable()?.readable_ranges(range.clone())?).is_empty() {
             let name = self.caller.name();
             return Err(Error::denied(format!("the user {name:?} may not write all keys in this range")));
         }
@@ -253,7 +253,7 @@ impl Gateway {
 
     /// Deletes all keys that the caller may write.
     pub async fn delete_all(&self) -> Result<(), Error> {
-        let ranges = self.caller.restrict_to_writable()?.readable(KeyRange::all())?;
+        let ranges = self.caller.restrict_to_writable()?.readable_ranges(KeyRange::all())?;
         self.delete_ranges(&ranges).await
     }
 
@@ -272,7 +272,7 @@ impl Gateway {
     }
 
     /// Reads a key. Returns `None` if the key does not exist.
-    pub fn read(&self, read: Read) -> impl Future<Output = Result<Option<Found>, Error>> {
+    pub fn read(&self, read: Read) -> impl Future<Output = Result<Option<FoundValue>, Error>> {
         self.execute(Op::Read(read)).map(|response| router::expect_found(response?))
     }
 
@@ -301,8 +301,8 @@ impl Gateway {
         // longer. Allow that only if the longer key is within the key length limit, because a scan page may end at a
         // bucket, and the client then sends that key back.
         let fits = key_bytes + WriteId::BUCKET_BYTES <= self.limits.key_bytes_max;
-        let mut id = id.spilling(fits);
-        if id.has_name() && !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+        let mut id = id.with_overflow_allowed(fits);
+        if id.has_idempotency_key_hash() && !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
             id = id.without_name();
         }
         match &self.caller {
@@ -317,7 +317,7 @@ impl Gateway {
         from: Bytes,
         view: Option<PinnedViewId>,
         bytes_max: u32,
-    ) -> Result<Exported, Error> {
+    ) -> Result<ExportedPage, Error> {
         let response = self.send(Op::Export { from, view, bytes_max, wants_ttls: true }).await?;
         self.hide_etcd_range_in_export(router::expect_exported(response)?).await
     }
@@ -337,7 +337,7 @@ impl Gateway {
         let Limits { requests_in_flight_max: node_max, requests_per_client_max: client_max, .. } = self.limits;
         // Take the node's slot first, and try the client's only if that succeeded. If two requests competed for the
         // last slot of each kind and each won one of them, both would be refused.
-        let node_slot = CounterGuard::try_increment(&self.in_flight, node_max).ok_or(Overloaded::Node(node_max))?;
+        let node_slot = CounterGuard::try_increment(&self.in_flight, node_max).ok_or(Overloaded::NodeLimitReached(node_max))?;
         let client_slot =
             CounterGuard::try_increment(&self.client.in_flight, client_max).ok_or(Overloaded::Client(client_max))?;
         Ok(InFlight([node_slot, client_slot]))

@@ -23,22 +23,22 @@ use crate::error::{Cause, Error};
 
 impl Gateway {
     /// Reserves the etcd layer's key range. Fails if clients already have keys in it.
-    pub async fn reserve_range(&self) -> Result<(), Error> {
+    pub async fn reserve_etcd_range(&self) -> Result<(), Error> {
         self.router.require_registered()?;
-        if self.router.is_known_reserved() {
+        if self.router.is_etcd_range_known_reserved() {
             return Ok(());
         }
         // This scan for client keys is only an optimization. If the range has such keys, the reservation is bound to
         // fail, and each attempt would take the lock and delay the client that uses them.
         if self.has_no_keys_from(RESERVED.to_vec()).await? {
-            let reserved = within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_if_empty())).await;
+            let reserved = within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_etcd_range_if_empty())).await;
             reserved.ok_or_else(|| {
                 Error::new(Cause::Unavailable, "timed out reserving the key range for the etcd API")
             })??;
         }
         // Check again even if a scan found keys: another node may have reserved the range first, and the keys then
         // belong to the etcd layer.
-        if self.router.is_reserved().await? {
+        if self.router.is_etcd_range_reserved().await? {
             return Ok(());
         }
         Err(Error::invalid(
@@ -46,9 +46,9 @@ impl Gateway {
         ))
     }
 
-    async fn reserve_if_empty(&self) -> Result<(), Error> {
+    async fn reserve_etcd_range_if_empty(&self) -> Result<(), Error> {
         let _guard = self.reservation_lock.lock().await;
-        if self.router.is_reserved().await? {
+        if self.router.is_etcd_range_reserved().await? {
             return Ok(());
         }
         let key = Bytes::from_static(RESERVED);

@@ -10,7 +10,7 @@
 
 use matrixkv_base::{
     types::{KeyRange, Role, reserved::is_reserved_key},
-    wire::Exported,
+    wire::ExportedPage,
 };
 
 use super::Gateway;
@@ -46,7 +46,7 @@ impl Gateway {
     /// Returns the parts of `range` that the caller may read, in ascending order. The parts still include the etcd
     /// layer's range until this node has learned that it is reserved.
     pub(super) fn readable_ranges(&self, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
-        let parts = self.caller.readable(range)?;
+        let parts = self.caller.readable_ranges(range)?;
         Ok(if self.has_etcd_access { parts } else { self.router.without_reserved(parts) })
     }
 
@@ -57,14 +57,14 @@ impl Gateway {
 
     /// Returns whether `key` belongs to the etcd layer and must therefore be left out of request statistics.
     pub(super) fn is_hidden_from_stats(&self, key: &[u8]) -> bool {
-        is_reserved_key(key) && (self.has_etcd_access || self.router.is_known_reserved())
+        is_reserved_key(key) && (self.has_etcd_access || self.router.is_etcd_range_known_reserved())
     }
 
     /// Returns whether `page` must be discarded because it may reveal the etcd layer's reserved range. `needs_check` is
     /// the result of [`Self::may_overlap_hidden_etcd_range`] for the scan. The caller repeats the scan, which then
     /// stops before that range.
     pub(super) async fn must_discard_page(&self, needs_check: bool, page: &ScanPage) -> Result<bool, Error> {
-        if needs_check && may_reveal_etcd_range(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
+        if needs_check && may_reveal_etcd_range(page) { Box::pin(self.router.is_etcd_range_reserved()).await } else { Ok(false) }
     }
 
     /// Runs a `request` that uses a key in the etcd layer's range. For an ordinary client, it fails if the range is
@@ -77,7 +77,7 @@ impl Gateway {
         Box::pin(async move {
             if self.has_etcd_access {
                 if may_write {
-                    self.reserve_range().await?;
+                    self.reserve_etcd_range().await?;
                     self.wait_for_keyspace_repair().await?;
                     let description = "write rows of the etcd layer";
                     self.audit_repeated(&description, description);
@@ -85,7 +85,7 @@ impl Gateway {
                     // Read from storage whether the range is reserved, bypassing the cache. If a recovery has lost the
                     // row that marks the reservation, this read restores it. Administrative commands start with a read,
                     // so they all get this repair.
-                    if self.router.read_reservation().await? {
+                    if self.router.read_is_etcd_range_reserved().await? {
                         self.wait_for_keyspace_repair().await?;
                     }
                 }
@@ -105,12 +105,12 @@ impl Gateway {
     }
 
     /// Removes the etcd layer's range from an export `page` if it is reserved, as if the key space ended before it.
-    pub(super) async fn hide_etcd_range_in_export(&self, mut page: Exported) -> Result<Exported, Error> {
+    pub(super) async fn hide_etcd_range_in_export(&self, mut page: ExportedPage) -> Result<ExportedPage, Error> {
         let kept = page.rows.partition_point(|(key, _)| !is_reserved_key(key));
         let continues_inside = page.next.as_ref().is_some_and(|(key, _)| is_reserved_key(key));
         let ends_inside = is_reserved_key(&page.end);
         let has_reached = kept < page.rows.len() || continues_inside || ends_inside;
-        if self.has_etcd_access || !has_reached || !self.router.is_reserved().await? {
+        if self.has_etcd_access || !has_reached || !self.router.is_etcd_range_reserved().await? {
             return Ok(page);
         }
         page.rows.truncate(kept);

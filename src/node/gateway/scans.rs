@@ -58,7 +58,7 @@ impl Gateway {
             let mut ranges = self.readable_ranges(range.clone())?;
             // Check up front whether the etcd layer's range is reserved. Otherwise all its rows would be read only to
             // be discarded.
-            if self.may_overlap_hidden_etcd_range(&ranges) && self.router.is_reserved().await? {
+            if self.may_overlap_hidden_etcd_range(&ranges) && self.router.is_etcd_range_reserved().await? {
                 ranges = self.readable_ranges(range.clone())?;
             }
             let needs_check = self.may_overlap_hidden_etcd_range(&ranges);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     types::{ClusterVersion, reserved::is_reserved_key},
     wire::{
-        Change, KEYS_MAX, KeyUse, LARGE_KEYS_MAX, ObservedKey, Program, ProgramResult, Step, Test, When, Write,
+        Change, KEYS_MAX, KeyUse, REDIS_TXN_KEYS_MAX, ObservedKey, Program, ProgramResult, Step, Test, When, Write,
         WriteId, encoded_bytes,
     },
 };
@@ -49,7 +49,7 @@ impl Gateway {
     /// Returns the maximum number of keys in a Redis transaction. The limit is higher than usual because a Redis client
     /// cannot split a command without losing atomicity.
     pub fn large_transaction_keys_max(&self) -> usize {
-        if self.router.is_below_version(ClusterVersion::SAFE_DEFAULTS) { KEYS_MAX } else { LARGE_KEYS_MAX }
+        if self.router.is_below_version(ClusterVersion::SAFE_DEFAULTS) { KEYS_MAX } else { REDIS_TXN_KEYS_MAX }
     }
 
     async fn transact_with_key_limit(

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::join_all;
 use matrixkv_base::{
     probe::probe,
-    types::{ClusterVersion, Instant, StoreId, User, UserEdit, reserved::default_owner_key},
+    types::{ClusterVersion, Instant, StoreId, User, UserEdit, reserved::default_keyspace_owner_key},
     wire::{ProphetRequest, Request, Response},
 };
 use matrixkv_client::api::{keyspaces::Keyspace, users::NodeKnowledge};
@@ -131,7 +131,7 @@ impl Admin {
         let sharer_of = |keyspace: &str| users.iter().find(|other| other.keyspace.as_deref() == Some(keyspace));
         let mut sharer = sharer_of(name);
         if let Some(of_default) = sharer_of(Keyspace::DEFAULT)
-            && self.router.get(default_owner_key()).await?.is_some_and(|owner| owner == *name)
+            && self.router.get(default_keyspace_owner_key()).await?.is_some_and(|owner| owner == *name)
         {
             sharer = Some(of_default);
         }

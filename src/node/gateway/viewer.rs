@@ -92,7 +92,7 @@ impl Viewer {
 
     /// Locks this node's state for a restore from volume snapshots.
     pub fn restore_state(&self) -> MutexGuard<'_, NodeRestoreState> {
-        self.0.status.restore()
+        self.0.status.restore_state()
     }
 
     /// Returns each store's disk report, or `None` for a store that does not respond.

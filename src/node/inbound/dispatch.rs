@@ -19,7 +19,7 @@ use super::{
     dedup::{Dedup, EnvelopeId},
     fencing::{FencingGate, InboundMessage},
     forward::Forwarder,
-    seal::Seal,
+    seal::PeerAdmission,
 };
 use crate::{
     PeerResponse, Service,
@@ -58,9 +58,9 @@ pub(crate) struct Dispatcher {
     pub transactions: Arc<Transactions>,
     pub watches: Arc<Watches>,
     pub consistent_snapshots: ConsistentSnapshotCoordinator,
-    pub cluster_contact: watch::Sender<Option<Identity>>,
+    pub last_contacting_peer: watch::Sender<Option<Identity>>,
     pub fencing_gate: FencingGate,
-    pub seal: Seal,
+    pub seal: PeerAdmission,
     /// Detects duplicates of other nodes' requests, so that each request is executed or forwarded only once.
     pub dedup: Dedup,
     pub forwarder: Forwarder,
@@ -111,10 +111,10 @@ impl Dispatcher {
                 self.context.router.rpc().on_send_failed(call)
             }
             NetworkEvent::Dropped { .. } => {}
-            NetworkEvent::NotAccepted { calls } => {
+            NetworkEvent::RequestsNotAccepted { calls } => {
                 calls.into_iter().for_each(|call| self.context.router.rpc().on_send_failed(call))
             }
-            NetworkEvent::ContactedByCluster { peer } => drop(self.cluster_contact.send_replace(Some(peer))),
+            NetworkEvent::ContactedByCluster { peer } => drop(self.last_contacting_peer.send_replace(Some(peer))),
             NetworkEvent::Refused { peer, address, channels, reason } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
                 log::warn!(name, ?peer, address, reason, "a connection was refused");
@@ -123,7 +123,7 @@ impl Dispatcher {
                 // instead, and keeps running so that its keys can be backed up.
                 let may_exit = channels == [Channel::Member] && !has_other_peers(&self.context.config);
                 if let Some(peer) = peer.filter(|_| may_exit && self.may_be_second_cluster()) {
-                    self.context.network.inspect_next_connection(peer.cluster);
+                    self.context.network.inspect_next_foreign_connection(peer.cluster);
                 }
             }
             NetworkEvent::ForeignRaftMessage { peer } => {
@@ -157,7 +157,7 @@ impl Dispatcher {
     /// Returns whether this cluster is small enough that it could have been bootstrapped by mistake next to another
     /// one. Prophet makes the actual decision; this check only spares larger clusters from listening to foreign nodes.
     fn may_be_second_cluster(&self) -> bool {
-        self.context.address_book().stores.len() < prophet::ESTABLISHED_CLUSTER_STORES
+        self.context.address_book().stores.len() < prophet::ESTABLISHED_CLUSTER_STORES_MIN
     }
 
     fn on_message(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
@@ -169,7 +169,7 @@ impl Dispatcher {
         // A sealed node (a single node with users but no TLS) never calls itself over the network, so this sender is an
         // impostor. Reject it before the fencing check, where the impostor could make this node exit by declaring it
         // stale.
-        if sender.identity.node == self.seal.node && matches!(via, ReplyPath::Accepted(_)) && self.seal.is_sealed() {
+        if sender.identity.node == self.seal.own_node_token && matches!(via, ReplyPath::Accepted(_)) && self.seal.rejects_other_nodes() {
             return self.refuse(&via, body, SEALED_MESSAGE);
         }
         // Deduplication tracks a limited number of senders, and nodes without a store could use up those slots.
@@ -209,10 +209,10 @@ impl Dispatcher {
     fn deliver(&mut self, channel: Channel, sender: EnvelopeSender, via: ReplyPath, body: Body) {
         // A sealed node (a single node with users but no TLS) rejects messages from other nodes. Do that only after the
         // fencing check, which must still be able to tell a removed store to exit.
-        if !is_allowed_without_cluster(&body) && self.seal.is_sealed() {
+        if !is_allowed_without_cluster(&body) && self.seal.rejects_other_nodes() {
             return self.refuse(&via, body, SEALED_MESSAGE);
         }
-        address_change::allow_from_message(self.context.network.allowed(), &sender.identity, &via, &body);
+        address_change::allow_addresses_in_message(self.context.network.allow_list(), &sender.identity, &via, &body);
         match (channel, body) {
             // A full inbox drops raft messages, which raft retransmits.
             (Channel::Raft | Channel::Bulk, Body::Raft(message)) => {
@@ -232,7 +232,7 @@ impl Dispatcher {
                 self.prophet.send(prophet::Input::Removed(id));
             }
             (Channel::Member, Body::MemberReplaced(id)) => {
-                self.prophet.send(prophet::Input::Replaced(id));
+                self.prophet.send(prophet::Input::MemberReplacedNotice(id));
             }
             (_, Body::Response { call, response }) => self.context.router.rpc().on_response(&via, call, response),
             (channel, Body::Request { call, request }) => self.on_request(channel, sender, via, call, request),
@@ -245,18 +245,18 @@ impl Dispatcher {
             (Channel::Raft | Channel::Bulk, Body::Removed(removal)) => {
                 self.store.send(store::Input::RemovedByPeer(removal));
             }
-            (Channel::Raft | Channel::Bulk, Body::Alive { excluded_shards }) => {
+            (Channel::Raft | Channel::Bulk, Body::StoreAlive { excluded_shards }) => {
                 addresses::request_if_unknown(&self.context, sender.identity, &via);
-                self.store.send(store::Input::Alive {
+                self.store.send(store::Input::StoreAlive {
                     store: sender.identity.store,
                     without: excluded_shards,
                     wall_clock: None,
                 });
             }
-            (Channel::Raft, Body::AliveAt { excluded_shards, unix_millis }) => {
+            (Channel::Raft, Body::AliveWithWallClock { excluded_shards, unix_millis }) => {
                 addresses::request_if_unknown(&self.context, sender.identity, &via);
                 let wall_clock = Some(unix_millis);
-                self.store.send(store::Input::Alive {
+                self.store.send(store::Input::StoreAlive {
                     store: sender.identity.store,
                     without: excluded_shards,
                     wall_clock,
@@ -265,7 +265,7 @@ impl Dispatcher {
             (Channel::Raft, Body::Fullness(fullness)) => {
                 self.store.send(store::Input::Fullness(sender.identity.store, fullness));
             }
-            (Channel::Raft, Body::RequestAddresses) => addresses::send_own(&self.context, &via),
+            (Channel::Raft, Body::RequestAddresses) => addresses::send_own_addresses(&self.context, &via),
             (Channel::Member | Channel::Prophet, Body::RequestAddresses) => {
                 address_change::inherit_allow_list(&self.context, &via, self.discovered.clone());
             }
@@ -273,7 +273,7 @@ impl Dispatcher {
                 addresses::on_peer_addresses(&self.context, sender.identity, *store)
             }
             (Channel::Raft, Body::Confirm(confirmations)) => {
-                self.store.send(store::Input::Confirm { store: sender.identity.store, confirmations });
+                self.store.send(store::Input::LeadershipConfirmations { store: sender.identity.store, confirmations });
             }
             (channel, _) => {
                 log::warn!(?channel, "a message of an unexpected type for this channel")
@@ -302,13 +302,13 @@ impl Dispatcher {
             | Request::Ping
             | Request::Inventory
             | Request::Traffic
-            | Request::Top
+            | Request::TopUsage
             | Request::ShardLoad
             | Request::WallClock
             | Request::Telemetry(_)
             | Request::KnowsWatchTokenIssuer(_)
             | Request::HasPolicyVersion(_)
-            | Request::ScanCursor(_)
+            | Request::ResolveScanCursor(_)
             | Request::IsTxnActive(_)
             | Request::LongLocks
             | Request::Disk(_)
@@ -382,7 +382,7 @@ impl Dispatcher {
                 self.context.network.reply(&via, Body::Response { call, response: Response::DataDirVersion(None) });
             }
             (Channel::Client | Channel::Member, Request::Restore(query)) => {
-                let reply = self.context.status().restore().respond(self.context.identity.get().store, *query);
+                let reply = self.context.status().restore_state().respond(self.context.identity.get().store, *query);
                 self.context.network.reply(&via, Body::Response { call, response: Response::Restore(reply) });
             }
             (Channel::Client, Request::Routes) => {
@@ -390,7 +390,7 @@ impl Dispatcher {
             }
             (Channel::Client, Request::Poll(poll)) => ranges::queue_watch_poll(&self.store, reply_to, poll),
             (Channel::Client, Request::KnowsWatchTokenIssuer(issuer)) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.knows_issuer(issuer) });
+                self.context.network.reply(&via, Body::Response { call, response: self.knows_watch_token_issuer(issuer) });
             }
             (Channel::Client, Request::HasPolicyVersion(stamp)) => {
                 let response = Response::HasPolicyVersion(self.users.knows_policy(stamp));
@@ -407,8 +407,8 @@ impl Dispatcher {
             (Channel::Client, Request::WallClock) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.wall_clock() });
             }
-            (Channel::Client, Request::Top) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.top() });
+            (Channel::Client, Request::TopUsage) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.top_load_sources() });
             }
             (Channel::Client, Request::ShardLoad) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.shard_load() });
@@ -422,7 +422,7 @@ impl Dispatcher {
                 let response = Response::IsTxnActive(self.transactions.is_coordinating(id));
                 self.context.network.reply(&via, Body::Response { call, response });
             }
-            (Channel::Client, request @ Request::ScanCursor(_)) => self.pass_to_service(via, call, &request),
+            (Channel::Client, request @ Request::ResolveScanCursor(_)) => self.pass_to_service(via, call, &request),
             (Channel::Client, Request::LongLocks) => {
                 let response = Response::LongLocks(self.transactions.local_long_locks());
                 self.context.network.reply(&via, Body::Response { call, response });
@@ -449,7 +449,7 @@ impl Dispatcher {
             (Channel::Client, Request::ReleaseSharedSnapshot(snapshot)) => {
                 // A duplicate would release the shared snapshot while another reader still uses it.
                 if self.is_new(&sender) {
-                    self.consistent_snapshots.release_shared(snapshot);
+                    self.consistent_snapshots.release_shared_snapshot(snapshot);
                     self.context.network.reply(
                         &via,
                         Body::Response {
@@ -528,7 +528,7 @@ impl Dispatcher {
         Response::Routes { routes, stores }
     }
 
-    fn knows_issuer(&self, issuer: u64) -> Response {
+    fn knows_watch_token_issuer(&self, issuer: u64) -> Response {
         Response::KnowsWatchTokenIssuer(self.watches.knows_issuer(TokenIssuer(issuer)))
     }
 
@@ -544,14 +544,14 @@ impl Dispatcher {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
             Request::Poll(poll) => ranges::queue_watch_poll(&self.store, ReplyTo::Local(reply), poll),
-            Request::KnowsWatchTokenIssuer(issuer) => drop(reply.send(self.knows_issuer(issuer))),
+            Request::KnowsWatchTokenIssuer(issuer) => drop(reply.send(self.knows_watch_token_issuer(issuer))),
             Request::HasPolicyVersion(stamp) => {
                 drop(reply.send(Response::HasPolicyVersion(self.users.knows_policy(stamp))))
             }
             Request::Routes => drop(reply.send(self.routes())),
             Request::Disk(request) => self.disk_requests.handle_request(ReplyTo::Local(reply), request),
             Request::HealthReport => self.health_reporter.handle_request(ReplyTo::Local(reply)),
-            Request::Prophet(request) => self.queue_in_prophet(ReplyTo::Local(reply), self.seal.node, request),
+            Request::Prophet(request) => self.queue_in_prophet(ReplyTo::Local(reply), self.seal.own_node_token, request),
             Request::RelayedProphet { node, request } => self.queue_in_prophet(ReplyTo::Local(reply), node, request),
             Request::Join(_) => unreachable!("requests to join go to the peer addresses of members"),
             // A relayed ping can address the relaying node itself, if a host name resolves to the wrong node.
@@ -564,11 +564,11 @@ impl Dispatcher {
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.health_reporter.traffic())),
             Request::WallClock => drop(reply.send(self.wall_clock())),
-            Request::Top => drop(reply.send(self.health_reporter.top())),
+            Request::TopUsage => drop(reply.send(self.health_reporter.top_load_sources())),
             Request::ShardLoad => drop(reply.send(self.health_reporter.shard_load())),
             Request::Telemetry(cursor) => drop(reply.send(sampler::telemetry_page(&self.context, &cursor))),
             Request::IsTxnActive(id) => drop(reply.send(Response::IsTxnActive(self.transactions.is_coordinating(id)))),
-            Request::ScanCursor(_) => {
+            Request::ResolveScanCursor(_) => {
                 if let Some(PeerResponse::Ready(response)) = self.service_response(&request) {
                     drop(reply.send(response));
                 }

@@ -24,7 +24,7 @@ use crate::{
 
 /// Limits on the count, bytes and age of the messages that are buffered until the fencing handshake with their sender
 /// completes. A handshake takes one round trip, so older messages are treated as lost.
-const HELD_MAX: usize = 1024;
+const HELD_MESSAGES_MAX: usize = 1024;
 const HELD_BYTES_MAX: usize = 4 << 20;
 const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -57,7 +57,7 @@ impl FencingGate {
     /// Returns whether the message can be delivered without further fencing checks, as nearly all can. Any other
     /// message must go to [`Self::admit`].
     pub(super) fn accepts_on_fast_path(&self, sender: &EnvelopeSender, body: &Body) -> bool {
-        let is_gone = is_gone(&self.context.address_book(), &sender.identity);
+        let is_gone = is_sender_removed_or_lost(&self.context.address_book(), &sender.identity);
         !is_gone && self.context.fencing().accepts_on_fast_path(&caller(sender), body)
     }
 
@@ -75,7 +75,7 @@ impl FencingGate {
         }
         // While a restore is pending, drop all other messages, even fencing handshakes. No node must exit as a stale
         // copy, or be accepted as up to date, before the restore is decided.
-        if self.context.status().restore().wait.is_some() {
+        if self.context.status().restore_state().wait.is_some() {
             return Vec::new();
         }
         let now = self.context.env.now();
@@ -135,10 +135,10 @@ fn caller_status(address_book: &AddressBook, own: &Identity, from: &Identity) ->
     let is_listed = is_member || has_address && !address_book.unconfirmed.contains(&from.store) || own.store.is_none();
     // A sender without a cluster id could belong to any cluster.
     let is_known = is_listed && !from.cluster.is_none();
-    CallerStatus { is_gone: is_gone(address_book, from), is_known }
+    CallerStatus { is_removed_or_lost: is_sender_removed_or_lost(address_book, from), is_known }
 }
 
-fn is_gone(address_book: &AddressBook, from: &Identity) -> bool {
+fn is_sender_removed_or_lost(address_book: &AddressBook, from: &Identity) -> bool {
     planted!(AcceptRemovedStore, return false);
     match address_book.stores.get(&from.store) {
         Some(store) => store.node == from.node && store.state.is_gone(),
@@ -169,7 +169,7 @@ impl HeldMessages {
         self.queue.push_back(HeldMessage { message, bytes, arrived_at: now });
         // Evict the oldest messages silently. A rejection would tell the sender that its request had no effect, but a
         // duplicate of that request may still be delivered.
-        while self.queue.len() > HELD_MAX || self.bytes > HELD_BYTES_MAX {
+        while self.queue.len() > HELD_MESSAGES_MAX || self.bytes > HELD_BYTES_MAX {
             self.bytes -= self.queue.pop_front().expect("a queue over its limit is not empty").bytes;
         }
     }
@@ -210,9 +210,9 @@ mod tests {
     #[test]
     fn held_messages_are_limited() {
         let sender = EnvelopeSender { identity: identity(2), seq: 1, durable_batch: 0 };
-        for (waited, released) in [(HOLD_TIMEOUT, HELD_MAX), (HOLD_TIMEOUT * 2, 0)] {
+        for (waited, released) in [(HOLD_TIMEOUT, HELD_MESSAGES_MAX), (HOLD_TIMEOUT * 2, 0)] {
             let mut held = HeldMessages::default();
-            for _ in 0..2 * HELD_MAX {
+            for _ in 0..2 * HELD_MESSAGES_MAX {
                 let message = InboundMessage {
                     channel: Channel::Raft,
                     sender,

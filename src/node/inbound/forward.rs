@@ -50,7 +50,7 @@ impl Forwarder {
             let response = match context.router.rpc().call(channel, &address, request, timeout.min(TIMEOUT_MAX)).await {
                 Ok(response) => response,
                 Err(CallError::NotSent) => Response::NotForwarded,
-                Err(CallError::Lost) => Response::NoResponse,
+                Err(CallError::NoResponse) => Response::NoResponse,
             };
             context.network.reply(&via, Body::Response { call, response });
             drop(permit);

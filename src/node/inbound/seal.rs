@@ -18,29 +18,29 @@ use crate::{
 /// The state that decides whether the node is sealed, which means that it rejects requests from other nodes. A single
 /// node with users but neither TLS nor a trusted network does so, because it cannot authenticate them.
 #[derive(Clone)]
-pub(crate) struct Seal {
+pub(crate) struct PeerAdmission {
     pub trusts_peers: bool,
-    pub node: NodeToken,
+    pub own_node_token: NodeToken,
     pub access: Arc<AccessControl>,
     pub address_book: Arc<Mutex<AddressBook>>,
     /// Prophet's members according to this node's replica, which may be ahead of the address book.
     pub discovered: watch::Receiver<DiscoveredMembers>,
 }
 
-impl Seal {
+impl PeerAdmission {
     /// Returns whether the node is currently sealed: it has users, does not trust its peers, and is the only node in
     /// its cluster.
-    pub fn is_sealed(&self) -> bool {
+    pub fn rejects_other_nodes(&self) -> bool {
         if self.trusts_peers || !self.access.has_users() {
             return false;
         }
         let address_book = lock(&self.address_book);
         !address_book.members.is_empty()
-            && address_book.stores.values().all(|store| store.node == self.node || store.state.is_gone())
+            && address_book.stores.values().all(|store| store.node == self.own_node_token || store.state.is_gone())
             && address_book
                 .members
                 .iter()
                 .chain(&self.discovered.borrow().members)
-                .all(|member| member.node == self.node)
+                .all(|member| member.node == self.own_node_token)
     }
 }

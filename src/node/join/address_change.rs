@@ -100,7 +100,7 @@ impl DataDirFingerprint {
 
 /// State of a node that has started at new addresses, until it has decided whether it moved alone or the whole cluster
 /// was moved or copied.
-pub(crate) struct PendingMove {
+pub(crate) struct PendingAddressChange {
     /// The allow-list that the node had at its old addresses, if any.
     previous_allow_list: Option<BTreeSet<String>>,
 }
@@ -111,7 +111,7 @@ pub(crate) struct PendingMove {
 pub(crate) async fn restrict_if_moved(
     context: &Context,
     data_dir: &SharedDataDir,
-) -> Result<Option<PendingMove>, EngineError> {
+) -> Result<Option<PendingAddressChange>, EngineError> {
     planted!(CopyContactsOriginalCluster, return Ok(None));
     let row: Option<SavedAllowList> =
         context.engine.view().get(Table::Meta, ALLOW_LIST_ROW)?.map(|row| decode(&row)).transpose()?;
@@ -128,7 +128,7 @@ pub(crate) async fn restrict_if_moved(
         return Ok(None);
     }
     set_allow_list(context, Some(BTreeSet::new()));
-    Ok(Some(PendingMove { previous_allow_list }))
+    Ok(Some(PendingAddressChange { previous_allow_list }))
 }
 
 /// Returns whether this node's addresses as a Prophet member have changed. This check is needed because a member
@@ -147,7 +147,7 @@ async fn has_member_moved(context: &Context, data_dir: &SharedDataDir) -> Result
 /// allowed.
 fn set_allow_list(context: &Context, list: Option<BTreeSet<String>>) {
     let config = &context.config;
-    let allowed = context.network.allowed();
+    let allowed = context.network.allow_list();
     allowed.set(list);
     allowed.add(own_addresses(config).into_iter().chain(configured_peers(config)));
     if config.prophet.prophet_node {
@@ -173,9 +173,9 @@ fn is_member_allowed(allowed: &AllowList, member: &MemberInfo) -> bool {
     member_addresses(member).all(|address| allowed.allows(&address))
 }
 
-impl PendingMove {
+impl PendingAddressChange {
     /// Decides which nodes this one may dial. Neither the store nor the Prophet member may start before this returns.
-    pub async fn decide(self, context: &Context, data_dir: &SharedDataDir) -> Result<(), NodeError> {
+    pub async fn decide_dialable_nodes(self, context: &Context, data_dir: &SharedDataDir) -> Result<(), NodeError> {
         let config = &context.config;
         let node = context.identity.get().node;
         let (own, others): (Vec<_>, Vec<_>) =
@@ -185,7 +185,7 @@ impl PendingMove {
             if let Some(own) = own.first()
                 && node_at(context, own).await == Some(node)
             {
-                return Err(original_running_error(config, own));
+                return Err(original_node_running_error(config, own));
             }
             true
         } else if peers.is_empty() && config.peers.is_empty() && !others.is_empty() {
@@ -235,7 +235,7 @@ async fn node_at(context: &Context, member: &MemberInfo) -> Option<NodeToken> {
     (status.cluster_id == own.cluster.0 && !is_this_process).then_some(NodeToken(status.node))
 }
 
-fn original_running_error(config: &Config, original: &MemberInfo) -> NodeError {
+fn original_node_running_error(config: &Config, original: &MemberInfo) -> NodeError {
     NodeError::Identity(format!(
         "dir-data = {:?} is an old copy: its original runs at {}, and `peers` or `join` name members of the original's \
          cluster. For a drill, list only the addresses of the copies there, see docs/disasters.md",
@@ -247,7 +247,7 @@ fn original_running_error(config: &Config, original: &MemberInfo) -> NodeError {
 /// Adds the node addresses in a message to the allow-list (the addresses that this node may dial after it has moved),
 /// if the message shows that they have been in use since the move. The message cannot come from the cluster that this
 /// node was copied from, because that cluster never learns a copy's new addresses.
-pub(crate) fn allow_from_message(allowed: &AllowList, sender: &Identity, via: &ReplyPath, body: &Body) {
+pub(crate) fn allow_addresses_in_message(allowed: &AllowList, sender: &Identity, via: &ReplyPath, body: &Body) {
     match body {
         Body::MemberRaft { from: Some(from), .. } | Body::MemberAnnouncement { from, .. } if allowed.is_set() => {
             allowed.add(member_addresses(from));
@@ -260,7 +260,7 @@ pub(crate) fn allow_from_message(allowed: &AllowList, sender: &Identity, via: &R
         Body::Addresses(store) if store.incarnation == sender.incarnation => allowed.add(store_addresses(store)),
         Body::Response { response, .. } if matches!(via, ReplyPath::Dialled { .. }) => {
             let stores = match response {
-                Response::Prophet(ProphetReply::Store(orders) | ProphetReply::StoreWithServedKeys(orders, _)) => {
+                Response::Prophet(ProphetReply::StoreHeartbeat(orders) | ProphetReply::StoreWithServedOrphans(orders, _)) => {
                     &orders.stores
                 }
                 Response::Prophet(ProphetReply::Cluster { stores, .. }) | Response::Routes { stores, .. } => stores,
@@ -281,7 +281,7 @@ pub(crate) fn allow_from_message(allowed: &AllowList, sender: &Identity, via: &R
 /// allow-list yet, and dials every address that it finds there.
 pub(crate) fn without_old_addresses(context: &Context, mut discovery: DiscoveredMembers) -> DiscoveredMembers {
     let config = &context.config;
-    let allowed = context.network.allowed();
+    let allowed = context.network.allow_list();
     for member in discovery.members.iter_mut().filter(|member| !is_member_allowed(allowed, member)) {
         // Substitute this member's own new addresses. Without a quorum they never reach the metadata, but a recovery
         // must be able to contact the member.
@@ -298,7 +298,7 @@ pub(crate) fn without_old_addresses(context: &Context, mut discovery: Discovered
 /// Tells a joining or registering node to keep an allow-list too, if this node has one. Must be called before sending
 /// the response, from which that node learns addresses.
 pub(crate) fn propagate_allow_list(context: &Context, via: &ReplyPath) {
-    if context.network.allowed().is_set() {
+    if context.network.allow_list().is_set() {
         context.network.reply(via, Body::RequestAddresses);
     }
 }
@@ -310,7 +310,7 @@ pub(crate) fn inherit_allow_list(
     discovered: watch::Receiver<DiscoveredMembers>,
 ) {
     let ReplyPath::Dialled { address, .. } = via else { return };
-    if !context.network.allowed().is_set() {
+    if !context.network.allow_list().is_set() {
         set_allow_list(context, Some(BTreeSet::from([address.clone()])));
         context.spawn("keep the allow-list", maintain_allow_list(context.clone(), discovered));
     }
@@ -319,7 +319,7 @@ pub(crate) fn inherit_allow_list(
 /// Persists the allow-list, if there is one.
 pub(crate) async fn save_allow_list(context: &Context) -> Result<(), EngineError> {
     let _guard = context.saved_address_book.write_lock.lock().await;
-    let Some(allowed) = context.network.allowed().get() else { return Ok(()) };
+    let Some(allowed) = context.network.allow_list().get() else { return Ok(()) };
     put_meta(
         &context.env,
         &context.engine,
@@ -337,7 +337,7 @@ pub(crate) async fn maintain_allow_list(
     discovered: watch::Receiver<DiscoveredMembers>,
 ) -> Result<(), NodeError> {
     let env = &context.env;
-    let allowed = context.network.allowed();
+    let allowed = context.network.allow_list();
     let mut saved = None;
     let mut complete_since = env.now();
     let mut warn_at = env.now() + WARN_AFTER;
@@ -381,7 +381,7 @@ pub(crate) async fn maintain_allow_list(
 /// Fetches the member lists from the allowed client URLs, and allows the members in them. Otherwise two followers would
 /// never learn each other's addresses.
 async fn discover_members(context: &Context, address_book: &AddressBook) {
-    let allowed = context.network.allowed();
+    let allowed = context.network.allow_list();
     let known = address_book.members.iter().map(|member| &member.client_url);
     let mut urls: BTreeSet<_> = known.chain(&context.config.prophet.external_etcd).collect();
     urls.retain(|url| host_port(url).is_ok_and(|address| allowed.allows(&address)));
@@ -404,7 +404,7 @@ async fn remove_allow_list(context: &Context) -> Result<(), EngineError> {
     batch.delete(Table::Meta, ALLOW_LIST_ROW.to_vec());
     let engine = context.engine.clone();
     context.env.offload(move || engine.commit(batch)).await?;
-    context.network.allowed().set(None);
+    context.network.allow_list().set(None);
     log::info!("all nodes have been heard at their new addresses: the move is complete");
     Ok(())
 }

@@ -227,7 +227,7 @@ impl ProphetTask {
             match send_join_request(self.context.router.rpc(), &address, &request).await {
                 Some(JoinReply::Joined { cluster, id }) => {
                     let mut batch = Batch::new(engine.view());
-                    Prophet::erase_replaced(&mut batch)?;
+                    Prophet::erase_replaced_member_log(&mut batch)?;
                     Prophet::write_joined(id, &mut batch);
                     self.commit(engine, batch).await?;
                     log::info!(%cluster, %id, "joined Prophet");
@@ -318,6 +318,6 @@ fn bootstrap_refused_error(peer: &Identity) -> NodeError {
 async fn send_join_request(rpc: &Rpc, address: &str, request: &JoinRequest) -> Option<JoinReply> {
     match rpc.call(Channel::Member, address, Request::Join(request.clone()), JOIN_TIMEOUT).await {
         Ok(Response::Join(reply)) => Some(reply),
-        Ok(_) | Err(CallError::NotSent | CallError::Lost) => None,
+        Ok(_) | Err(CallError::NotSent | CallError::NoResponse) => None,
     }
 }

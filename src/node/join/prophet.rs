@@ -142,7 +142,7 @@ impl ProphetTask {
         let Identity { node, incarnation, .. } = identity.get();
         let mut prophet =
             Prophet::open_idle(env.now(), incarnation, ProphetConfig::new(config), env.rng(), &engine.view())?;
-        prophet.resume(node, self.context.status().restore().record.plan.as_ref());
+        prophet.resume(node, self.context.status().restore_state().record.plan.as_ref());
         Ok(prophet)
     }
 
@@ -158,7 +158,7 @@ impl ProphetTask {
             }
             MemberExit::LogDiverged(fork) => Err(fencing_errors::forked_log_error(&self.context.config, fork)),
             MemberExit::ClusterRunsOlderRelease => Err(UnsupportedVersion.into()),
-            MemberExit::SecondCluster(first) => {
+            MemberExit::BootstrappedSecondCluster(first) => {
                 data_dir.record.membership = Membership::SecondCluster(first);
                 data_dir.save(&self.context.env).await?;
                 Err(second_cluster_error(&self.context.config, first, data_dir.record.incarnation))
@@ -195,8 +195,8 @@ fn deliver_message(network: &Transport, mailbox: &ProphetMailbox, send: Send) {
         Send::Announce { address, from, is_forwarded } => {
             network.send(Channel::Member, &address, Body::MemberAnnouncement { from, is_forwarded });
         }
-        Send::Removed { address, id } => network.send(Channel::Member, &address, Body::MemberRemoved(id)),
-        Send::Replaced { address, id } => network.send(Channel::Member, &address, Body::MemberReplaced(id)),
+        Send::MemberRemovedNotice { address, id } => network.send(Channel::Member, &address, Body::MemberRemoved(id)),
+        Send::MemberReplacedNotice { address, id } => network.send(Channel::Member, &address, Body::MemberReplaced(id)),
         Send::Reply { ticket: Ticket(ticket), reply } => mailbox.respond(ticket, Response::Prophet(reply)),
         Send::JoinReply { ticket: Ticket(ticket), reply } => mailbox.respond(ticket, Response::Join(reply)),
     }

@@ -13,7 +13,7 @@ use matrixkv_base::{
 use matrixkv_core::{
     engine::EngineError,
     prophet::{Prophet, ProphetConfig},
-    restore::{RestoreWait, WaitOutcome},
+    restore::{RestoreWait, RestoreWaitOutcome},
     store::stored_replicas,
 };
 use matrixkv_env::Channel;
@@ -43,7 +43,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// node.
 pub(crate) fn begin(context: &Context, data_dir: &DataDir, store: StoreInfo) -> Result<DiscoveredMembers, EngineError> {
     let Context { env, config, engine, .. } = context;
-    context.status().restore().record = data_dir.restores.clone();
+    context.status().restore_state().record = data_dir.restores.clone();
     let Some(name) = pending_restore_name(config, &data_dir.restores) else {
         if let Some(name) = config.restored.as_ref().filter(|_| !store.id.is_none()) {
             log::warn!(
@@ -55,7 +55,7 @@ pub(crate) fn begin(context: &Context, data_dir: &DataDir, store: StoreInfo) -> 
             // Ignore unreadable rows here, because the store handles them when it opens.
             let replicas = stored_replicas(&engine.view()).unwrap_or_default();
             let mut peers = replicas.iter().flat_map(|replica| &replica.shard.peers);
-            context.status().restore().was_complete_at_start = peers.all(|peer| peer.replica.0 >= plan.first_id());
+            context.status().restore_state().was_complete_at_start = peers.all(|peer| peer.replica.0 >= plan.first_id());
         }
         return Ok(DiscoveredMembers::default());
     };
@@ -70,7 +70,7 @@ pub(crate) fn begin(context: &Context, data_dir: &DataDir, store: StoreInfo) -> 
             policy: data_dir.policy.clone(),
             ..ClusterKnowledge::default()
         },
-        last_id: address_book.last_restore_first_id().unwrap_or(0),
+        last_allocated_id: address_book.last_restore_first_id().unwrap_or(0),
         ..RestoreReport::default()
     };
     if let (Membership::Member(_), Some(engine)) = (data_dir.record.membership, &data_dir.prophet) {
@@ -85,25 +85,25 @@ pub(crate) fn begin(context: &Context, data_dir: &DataDir, store: StoreInfo) -> 
     }
     let members = report.member.iter().map(|(member, _)| member.clone()).collect();
     let runs = data_dir.record.versions.iter().map(|version| version.incarnation).collect();
-    context.status().restore().wait = Some(RestoreWait::new(name.clone(), report, runs));
+    context.status().restore_state().wait = Some(RestoreWait::new(name.clone(), report, runs));
     Ok(DiscoveredMembers { cluster: data_dir.record.cluster, leader: ReplicaId::NONE, members })
 }
 
 /// Resolves when no restore is pending. Neither the store nor the Prophet member may start before then.
-pub(crate) async fn wait(context: &Context) -> Result<(), NodeError> {
+pub(crate) async fn wait_for_pending_restore(context: &Context) -> Result<(), NodeError> {
     let mut logged = String::new();
     while let Some(responses) = poll_peers(context).await {
-        let outcome = context.status().restore().wait.as_mut().and_then(|wait| wait.step(responses));
+        let outcome = context.status().restore_state().wait.as_mut().and_then(|wait| wait.step(responses));
         match outcome {
-            Some(WaitOutcome::Participate(plan)) => apply_plan(context, *plan).await?,
-            Some(WaitOutcome::Missed) => {
+            Some(RestoreWaitOutcome::Participate(plan)) => apply_plan(context, *plan).await?,
+            Some(RestoreWaitOutcome::ClusterRestoredWithoutThisNode) => {
                 log::warn!(
                     name = context.config.restored,
                     "`restored` is ignored, since this name was used without this data folder. Remove the key; another \
                      restore needs a new name"
                 );
                 fencing_errors::ensure_not_fenced(&context.config, context.fencing().fence_reason())?;
-                context.status().restore().wait = None;
+                context.status().restore_state().wait = None;
             }
             None => {
                 if let Some(reason) = context.status().why_waiting_for_restore().filter(|reason| *reason != logged) {
@@ -120,9 +120,9 @@ pub(crate) async fn wait(context: &Context) -> Result<(), NodeError> {
 /// Polls the other nodes once, and returns their responses. Returns `None` if no restore is pending.
 async fn poll_peers(context: &Context) -> Option<Vec<RestoreQueryReply>> {
     let (query, stores, is_complete) = {
-        let restore = context.status().restore();
+        let restore = context.status().restore_state();
         let wait = restore.wait.as_ref()?;
-        context.network.allowed().add(wait.contacted_stores().flat_map(store_addresses));
+        context.network.allow_list().add(wait.contacted_stores().flat_map(store_addresses));
         (wait.request(), wait.addresses(), wait.missing().is_empty())
     };
     let mut targets: Vec<_> = stores.into_iter().map(|address| (Channel::Client, address)).collect();
@@ -147,7 +147,7 @@ async fn configured_members(context: &Context) -> Vec<String> {
     if config.prophet.prophet_node {
         return config.join_addresses();
     }
-    let urls = config.prophet.external_etcd.iter().filter(|_| network.allowed().is_set());
+    let urls = config.prophet.external_etcd.iter().filter(|_| network.allow_list().is_set());
     let found = join_all(urls.map(|url| fetch_members(env, url, RESPONSE_TIMEOUT))).await;
     found.into_iter().flatten().flat_map(|found| found.members).map(|member| member.peer_address).collect()
 }
@@ -157,7 +157,7 @@ async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineEr
     probe!(Recovery, "a node takes part in a restore from snapshots");
     let stores = &plan.knowledge.stores;
     let in_use = stores.iter().filter(|store| !store.state.is_gone()).flat_map(store_addresses);
-    context.network.allowed().add(in_use.chain(address_change::member_addresses(&plan.survivor)));
+    context.network.allow_list().add(in_use.chain(address_change::member_addresses(&plan.survivor)));
     address_change::save_allow_list(context).await?;
 
     let address_book = AddressBook {
@@ -167,8 +167,8 @@ async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineEr
         version: plan.knowledge.version,
         ..AddressBook::default()
     };
-    let mut record = context.status().restore().record.clone();
-    record.used_names.push(plan.name.clone());
+    let mut record = context.status().restore_state().record.clone();
+    record.used_restore_names.push(plan.name.clone());
     record.plan = Some(plan.clone());
     // Write the restore plan and the cleared fencing state (which detects stale data directories) in one batch. A data
     // directory that lost its fencing state without getting the plan would let its replicas from before the restore
@@ -185,9 +185,9 @@ async fn apply_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineEr
 
     log::warn!(name = plan.name, "the restore is decided: each shard continues from its latest log");
     for loss in &plan.losses {
-        log::warn!(keys = ?loss.range, loss.is_empty, "these keys may lack writes from before the snapshots; an administrator accepted this loss");
+        log::warn!(keys = ?loss.range, loss.is_entirely_lost, "these keys may lack writes from before the snapshots; an administrator accepted this loss");
     }
-    let mut restore = context.status().restore();
+    let mut restore = context.status().restore_state();
     restore.record = record;
     restore.wait = None;
     Ok(())

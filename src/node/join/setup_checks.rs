@@ -36,7 +36,7 @@ pub(crate) async fn watch_peers(context: Arc<Context>, prophet: ProphetMailbox, 
         set_warning(&context, "member", unlisted.as_deref());
         // Do not query the peers while this node restricts the addresses that it dials. It may be a copy, and a copy of
         // a cluster may contact only the nodes that were copied with it.
-        let responses = if context.network.allowed().is_set() { Vec::new() } else { poller.poll(&context).await };
+        let responses = if context.network.allow_list().is_set() { Vec::new() } else { poller.poll(&context).await };
         let is_complete = responses.iter().all(Result::is_ok);
         let own = peer_list::own_bootstrap_status(&context, false);
         let responses: Vec<_> = responses.into_iter().flatten().collect();
@@ -98,7 +98,7 @@ struct PeerObservations {
     /// Whether any node reported a cluster in the previous poll.
     saw_cluster: bool,
     /// The host of a peer that lost its data directory before any peer accepted writes.
-    lost_host: Option<String>,
+    host_that_lost_data_dir: Option<String>,
 }
 
 impl PeerObservations {
@@ -119,14 +119,14 @@ impl PeerObservations {
         let is_empty = responses.iter().any(|peer| peer.host == own.peers[0] && peer.cluster_id == 0)
             || own.host == own.peers[0] && own.cluster_id == 0;
         if all.iter().any(|peer| peer.takes_writes || peer.had_cluster) {
-            self.lost_host = None;
+            self.host_that_lost_data_dir = None;
         } else if has_all && is_empty && self.saw_cluster {
-            self.lost_host = Some(own.peers[0].clone());
-        } else if has_all && self.lost_host.is_none() {
+            self.host_that_lost_data_dir = Some(own.peers[0].clone());
+        } else if has_all && self.host_that_lost_data_dir.is_none() {
             // Check whether a peer runs with a different data directory than the one that the cluster has registered
             // for it. The peer's own status cannot show that: without a cluster it may simply not have joined yet, and
             // it may have joined and lost its data directory between two polls.
-            self.lost_host = all.iter().find(|peer| has_other_data_dir(peer, data_dirs)).map(|peer| peer.host.clone());
+            self.host_that_lost_data_dir = all.iter().find(|peer| has_other_data_dir(peer, data_dirs)).map(|peer| peer.host.clone());
         }
         self.saw_cluster = all.iter().any(|peer| peer.cluster_id != 0);
         self.last_responses.extend(responses.into_iter().map(|peer| (peer.host.clone(), peer)));
@@ -141,12 +141,12 @@ impl PeerObservations {
                 "peers belong to another cluster than this node, and have other data: {}",
                 hosts.join(", ")
             ),
-            are_majority: 2 * hosts.len() > own.peers.len(),
+            has_majority_of_peers: 2 * hosts.len() > own.peers.len(),
         })
     }
 
     fn stuck_bootstrap_warning(&self, own: &BootstrapStatus) -> Option<String> {
-        let host = self.lost_host.as_ref()?;
+        let host = self.host_that_lost_data_dir.as_ref()?;
         let entered = if *host == own.peers[0] { "founded" } else { "joined" };
         Some(format!(
             "{host} has {entered} this cluster, and lost its data folder before any peer took writes. If this lasts, \
@@ -179,7 +179,7 @@ mod tests {
         let own = status_of("a", 1);
         let mut are_most = |responses| {
             observations.record_poll(&own, responses, &[]);
-            observations.other_clusters(&own).map(|others| others.are_majority)
+            observations.other_clusters(&own).map(|others| others.has_majority_of_peers)
         };
         assert_eq!(are_most(vec![status_of("b", 0), status_of("stranger", 9)]), None);
         assert_eq!(are_most(vec![status_of("b", 1), status_of("c", 3)]), Some(false));

@@ -22,7 +22,7 @@ use super::peers::DialledPeers;
 use crate::{
     NodeError,
     context::Context,
-    data::{data_dir::DataDir, fencing_errors::is_disowned},
+    data::{data_dir::DataDir, fencing_errors::is_incarnation_disowned},
 };
 
 /// The interval at which the address book is checked for new stores to query.
@@ -42,7 +42,7 @@ pub(crate) async fn skip_disowned_incarnations(
     data_dir: &mut DataDir,
 ) -> Result<(), EngineError> {
     let record = &mut data_dir.record;
-    if !is_disowned(config, record.incarnation) {
+    if !is_incarnation_disowned(config, record.incarnation) {
         return Ok(());
     }
     record.incarnation = Incarnation(config.disown_incarnation).next(env.rng().id());
@@ -89,7 +89,7 @@ pub(crate) async fn check_with_peers(context: Arc<Context>, peers: DialledPeers,
         let is_start = pending_count.is_none();
         pending_count.get_or_insert(new.len());
         for address in new {
-            let task = check_with_peer(
+            let task = verify_data_dir_with_peer(
                 context.clone(),
                 peers.clone(),
                 address,
@@ -118,7 +118,7 @@ fn unqueried_stores(context: &Context, queried: &mut BTreeSet<String>) -> Vec<St
 
 /// Queries the node at `address` until it has checked and recorded this data directory's version (its incarnation and
 /// count of durable batches), or has moved. `first_try` is notified after the first response or failure.
-async fn check_with_peer(
+async fn verify_data_dir_with_peer(
     context: Arc<Context>,
     peers: DialledPeers,
     address: String,

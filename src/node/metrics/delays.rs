@@ -62,7 +62,7 @@ impl WeightedMean {
 #[derive(Default)]
 pub(crate) struct DriverDelays {
     /// Mean commit duration, weighted by duration, since a longer commit delays proportionally more requests.
-    pub commits: WeightedMean,
+    pub commit_duration: WeightedMean,
     /// Mean time by which a ready cycle exceeded the expected time for its work. Only the excess counts, so that a busy
     /// node is not mistaken for a slow one.
     pub cycles: WeightedMean,
@@ -70,7 +70,7 @@ pub(crate) struct DriverDelays {
 
 impl DriverDelays {
     pub fn record_commit(&self, took: Duration) {
-        self.commits.add(took, took.as_micros() as u64);
+        self.commit_duration.add(took, took.as_micros() as u64);
     }
 
     pub fn record_cycle(&self, excess: Duration) {

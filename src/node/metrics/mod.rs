@@ -115,7 +115,7 @@ pub struct Metrics {
     private_registry: Registry,
     slow_causes: Family<CauseLabel, Gauge>,
     requests: RequestHistograms,
-    commits: Histogram,
+    commit_durations: Histogram,
     committed_bytes: Counter,
     throttled_writes: Counter,
     driver_busy: Counter<f64, std::sync::atomic::AtomicU64>,
@@ -128,14 +128,14 @@ pub struct Metrics {
     corrupt_values: Gauge,
     corrupt_files: Gauge,
     repaired_values: Counter,
-    scrubbed: Counter,
+    scrubbed_bytes: Counter,
     splits: Counter,
     merges: Counter,
     replicas: StateGauges,
     disk_capacity: Gauge,
     disk_available: Gauge,
     stored_bytes: Gauge,
-    last_backup: Gauge,
+    last_backup_time: Gauge,
     last_restore_point: Gauge,
     cluster_shards: StateGauges,
     cluster_stores: StateGauges,
@@ -170,7 +170,7 @@ impl Default for Metrics {
             private_registry: Registry::with_prefix("matrixkv"),
             slow_causes: Family::default(),
             requests: RequestHistograms::new_with_constructor(latency_histogram),
-            commits: latency_histogram(),
+            commit_durations: latency_histogram(),
             committed_bytes: Counter::default(),
             throttled_writes: Counter::default(),
             driver_busy: Counter::default(),
@@ -183,14 +183,14 @@ impl Default for Metrics {
             corrupt_values: Gauge::default(),
             corrupt_files: Gauge::default(),
             repaired_values: Counter::default(),
-            scrubbed: Counter::default(),
+            scrubbed_bytes: Counter::default(),
             splits: Counter::default(),
             merges: Counter::default(),
             replicas: StateGauges::default(),
             disk_capacity: Gauge::default(),
             disk_available: Gauge::default(),
             stored_bytes: Gauge::default(),
-            last_backup: Gauge::default(),
+            last_backup_time: Gauge::default(),
             last_restore_point: Gauge::default(),
             cluster_shards: StateGauges::default(),
             cluster_stores: StateGauges::default(),
@@ -221,7 +221,7 @@ impl Metrics {
             "commit_duration",
             "Time of a commit to disk, sync included",
             seconds(),
-            self.commits.clone(),
+            self.commit_durations.clone(),
         );
         all.register_with_unit("committed", "Keys and values committed to disk", bytes(), self.committed_bytes.clone());
         all.register("writes_throttled", "Writes that waited for a flush", self.throttled_writes.clone());
@@ -241,7 +241,7 @@ impl Metrics {
         all.register("damaged_values", "Damaged values that are not repaired yet", self.corrupt_values.clone());
         all.register("damaged_files", "1 while the node runs with a damaged file", self.corrupt_files.clone());
         all.register("values_repaired", "Damaged values that were repaired", self.repaired_values.clone());
-        all.register_with_unit("scrubbed", "Keys and values that scrubs have read", bytes(), self.scrubbed.clone());
+        all.register_with_unit("scrubbed", "Keys and values that scrubs have read", bytes(), self.scrubbed_bytes.clone());
         all.register("slow", "1 while Prophet keeps leaders away from this node, by cause", self.slow_causes.clone());
         all.register("splits_applied", "Splits that replicas of this node applied", self.splits.clone());
         all.register("merges_applied", "Merges that replicas of this node applied", self.merges.clone());
@@ -256,7 +256,7 @@ impl Metrics {
         all.register_with_unit("stored", "Keys and values in this node's replicas", bytes(), self.stored_bytes.clone());
         let backup =
             "When the last backup was completed that this node has heard of, as Prophet's leader does; else zero";
-        all.register_with_unit("last_backup_timestamp", backup, seconds(), self.last_backup.clone());
+        all.register_with_unit("last_backup_timestamp", backup, seconds(), self.last_backup_time.clone());
         let point = "The latest moment that a continuous backup can restore, as far as this node has heard; else zero";
         all.register_with_unit("last_point_timestamp", point, seconds(), self.last_restore_point.clone());
         all.register("cluster_shards", "Shards of the cluster; only on Prophet's leader", self.cluster_shards.clone());
@@ -294,12 +294,12 @@ impl Metrics {
     }
 
     /// Sets the number of corrupt values that have not been repaired yet.
-    pub(crate) fn corrupt_values(&self, count: u64) {
+    pub(crate) fn set_corrupt_value_count(&self, count: u64) {
         self.corrupt_values.set(count as i64);
     }
 
     /// Sets whether the node is running with a corrupt file.
-    pub(crate) fn corrupt_files(&self, has_one: bool) {
+    pub(crate) fn set_has_corrupt_file(&self, has_one: bool) {
         self.corrupt_files.set(has_one.into());
     }
 
@@ -316,18 +316,18 @@ impl Metrics {
     }
 
     /// Counts the bytes that a scrub has read.
-    pub(crate) fn scrubbed(&self, bytes: u64) {
-        self.scrubbed.inc_by(bytes);
+    pub(crate) fn record_scrubbed_bytes(&self, bytes: u64) {
+        self.scrubbed_bytes.inc_by(bytes);
     }
 
     /// Adjusts the number of open watchers by `more`, which may be negative.
-    pub(crate) fn watchers(&self, more: i64) {
+    pub(crate) fn adjust_watcher_count(&self, more: i64) {
         self.watchers.inc_by(more);
     }
 
     /// Counts the key events and the `read-again` events (which tell a watcher to reread a range whose changes it
     /// missed) that were sent to a watcher.
-    pub(crate) fn watch_events(&self, changes: u64, read_agains: u64) {
+    pub(crate) fn record_watch_events(&self, changes: u64, read_agains: u64) {
         self.watch_events.inc_by(changes);
         self.read_again_events.inc_by(read_agains);
     }
@@ -396,13 +396,13 @@ impl Metrics {
     }
 
     /// Counts writes that had to wait for a flush.
-    pub(crate) fn throttled_writes(&self, count: u64) {
+    pub(crate) fn record_throttled_writes(&self, count: u64) {
         self.throttled_writes.inc_by(count);
     }
 
     /// Records the duration of a commit to disk.
     pub fn record_commit(&self, took: Duration) {
-        self.commits.observe(took.as_secs_f64());
+        self.commit_durations.observe(took.as_secs_f64());
         self.driver_delays.record_commit(took);
     }
 
@@ -410,7 +410,7 @@ impl Metrics {
     pub fn record_trace_event(&self, event: &TraceEvent) {
         let (counter, by) = match event {
             TraceEvent::Disk(DiskEvent::Committed { bytes }) => (&self.committed_bytes, *bytes),
-            TraceEvent::Applied { .. } => (&self.entries_applied, 1),
+            TraceEvent::EntryApplied { .. } => (&self.entries_applied, 1),
             TraceEvent::BecameLeader { shard, .. } if *shard != ShardId::METADATA => (&self.elections, 1),
             TraceEvent::SteppedDown { shard, .. } if *shard != ShardId::METADATA => (&self.leader_step_downs, 1),
             TraceEvent::SnapshotInstalled { .. } => (&self.snapshots, 1),
@@ -427,23 +427,23 @@ impl Metrics {
     }
 
     /// Sets the number of replicas on this node, by state.
-    pub fn replicas(&self, all: u64, leaders: u64, quarantined: u64) {
+    pub fn set_replica_counts(&self, all: u64, leaders: u64, quarantined: u64) {
         let followers = all.saturating_sub(leaders + quarantined);
-        set(&self.replicas, [("leader", leaders), ("follower", followers), ("quarantined", quarantined)]);
+        set_state_gauges(&self.replicas, [("leader", leaders), ("follower", followers), ("quarantined", quarantined)]);
     }
 
     /// Sets the total size of the keys and values in this node's replicas.
-    pub(crate) fn stored_bytes(&self, bytes: u64) {
+    pub(crate) fn set_stored_bytes(&self, bytes: u64) {
         self.stored_bytes.set(bytes as i64);
     }
 
     /// Sets the completion time of the last backup, in seconds since the Unix epoch.
-    pub(crate) fn last_backup(&self, time: u64) {
-        self.last_backup.set(time as i64);
+    pub(crate) fn set_last_backup_time(&self, time: u64) {
+        self.last_backup_time.set(time as i64);
     }
 
     /// Sets the latest point in time that a continuous backup can restore, in seconds since the Unix epoch.
-    pub(crate) fn last_restore_point(&self, time: u64) {
+    pub(crate) fn set_last_restore_point(&self, time: u64) {
         self.last_restore_point.set(time as i64);
     }
 
@@ -467,8 +467,8 @@ impl Metrics {
             ("leaderless", health.shards_leaderless),
             ("under-replicated", health.shards_short),
         ];
-        set(&self.cluster_shards, shards.map(|(state, count)| (state, count as u64)));
-        set(&self.cluster_stores, [("up", health.stores as u64), ("silent", health.stores_silent as u64)]);
+        set_state_gauges(&self.cluster_shards, shards.map(|(state, count)| (state, count as u64)));
+        set_state_gauges(&self.cluster_stores, [("up", health.stores as u64), ("silent", health.stores_silent as u64)]);
         for (severity, kind) in [("outage", Severity::Outage), ("risk", Severity::Risk), ("notice", Severity::Notice)] {
             let count = health.problems.iter().filter(|problem| problem.severity == kind).count();
             self.cluster_problems.get_or_create(&SeverityLabel { severity }).set(count as i64);
@@ -495,7 +495,7 @@ impl Metrics {
     }
 }
 
-fn set<const STATES: usize>(family: &StateGauges, states: [(&'static str, u64); STATES]) {
+fn set_state_gauges<const STATES: usize>(family: &StateGauges, states: [(&'static str, u64); STATES]) {
     for (state, count) in states {
         family.get_or_create(&StateLabel { state }).set(count as i64);
     }

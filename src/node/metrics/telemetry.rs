@@ -20,7 +20,7 @@ use std::{
 
 use matrixkv_base::{
     types::{DecisionKind, Instant, ShardId, StoreId, TraceEvent},
-    wire::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage},
+    wire::{EventKind, LoadSample, Record, RecordContent, RunId, RunInfo, TelemetryCursor, TelemetryPage},
 };
 
 /// Interval between two load samples of a node.
@@ -36,18 +36,18 @@ const TEXT_BYTES_MAX: usize = 300;
 /// Maximum number of records in one page. A page of maximum-length events still fits into the smallest frame limit.
 const PAGE_RECORDS_MAX: usize = 4000;
 /// A shift between the wall clock and the monotonic clock of more than this means that the wall clock was set.
-const CLOCK_STEP_MS: u64 = 1000;
+const CLOCK_JUMP_THRESHOLD_MS: u64 = 1000;
 /// An administrator's command counts as a retry if an unfinished command with the same text was attempted within this
 /// time.
 const COMMAND_RETRY_WINDOW_MS: i64 = 60_000;
 const OPEN_COMMANDS_MAX: usize = 64;
 
 /// Returns how many timeline events of `kind` a node records between two load samples. Further ones are only counted.
-fn burst_max(kind: EventKind) -> u64 {
+fn events_per_sample_max(kind: EventKind) -> u64 {
     match kind {
         // Operators that start together usually have the same reason, so a few examples are enough.
         EventKind::Repair | EventKind::Move | EventKind::Split | EventKind::Merge => 3,
-        EventKind::Node | EventKind::Election | EventKind::Decision | EventKind::Command | EventKind::Outage => 20,
+        EventKind::Node | EventKind::Election | EventKind::ProphetDecision | EventKind::Command | EventKind::Outage => 20,
     }
 }
 
@@ -57,7 +57,7 @@ fn burst_max(kind: EventKind) -> u64 {
 enum EventClass {
     Elections,
     OperatorsEnded { kind: &'static str, is_done: bool },
-    Burst(EventKind),
+    RateLimited(EventKind),
 }
 
 /// The load samples and events that a node recorded between one start and its exit.
@@ -78,7 +78,7 @@ struct TelemetryState {
     /// Shards that splits created on this node since the last sample. Their first election is not reported separately.
     new_split_shards: BTreeSet<ShardId>,
     /// Commands that a tool may still retry, each with the time of its latest attempt, oldest first.
-    open_commands: VecDeque<(String, i64)>,
+    retryable_admin_commands: VecDeque<(String, i64)>,
     /// The Unix time in milliseconds at which the monotonic clock was zero.
     epoch_ms: i64,
 }
@@ -123,7 +123,7 @@ impl Telemetry {
     /// Records a timeline event of this node, or only counts it if its kind has exceeded the burst limit.
     pub fn record_event(&self, at: Instant, kind: EventKind, text: String) {
         let mut state = self.lock();
-        if state.count(millis(at), EventClass::Burst(kind)) <= burst_max(kind) {
+        if state.count_event(millis(at), EventClass::RateLimited(kind)) <= events_per_sample_max(kind) {
             state.record_event(millis(at), kind, text);
         }
     }
@@ -131,9 +131,9 @@ impl Telemetry {
     /// Records an administrator's command on the timeline, unless it is a retry of one that [`Self::close_command`] has
     /// not finished yet. A tool retries a command until the cluster can execute it, and those retries would displace
     /// all other commands.
-    pub fn open_command(&self, at: Instant, text: &str) {
+    pub fn record_command_start(&self, at: Instant, text: &str) {
         let mut state = self.lock();
-        let open = &mut state.open_commands;
+        let open = &mut state.retryable_admin_commands;
         open.retain(|(_, last)| millis(at) - last <= COMMAND_RETRY_WINDOW_MS);
         let earlier = open.iter().position(|(other, _)| other == text).and_then(|index| open.remove(index));
         if open.len() == OPEN_COMMANDS_MAX {
@@ -147,8 +147,8 @@ impl Telemetry {
     }
 
     /// Marks a command as finished, so that the same text counts as a new command from now on.
-    pub fn close_command(&self, text: &str) {
-        self.lock().open_commands.retain(|(other, _)| other != text);
+    pub fn mark_command_finished(&self, text: &str) {
+        self.lock().retryable_admin_commands.retain(|(other, _)| other != text);
     }
 
     /// Records a trace event if it belongs on the timeline. Other events, such as those of requests, take no lock and
@@ -177,7 +177,7 @@ impl Telemetry {
             TraceEvent::BecameLeader { shard, .. } => {
                 let mut state = self.lock();
                 if !state.new_split_shards.remove(shard) {
-                    state.count(millis(now), EventClass::Elections);
+                    state.count_event(millis(now), EventClass::Elections);
                 }
             }
             // Split and merge events omit the boundary key, which a viewer may not be allowed to read.
@@ -189,7 +189,7 @@ impl Telemetry {
                 self.record_event(now, EventKind::Merge, format!("{name} has merged {} into {}", right.id, left.id));
             }
             &TraceEvent::OperatorEnded { kind, is_done } => {
-                self.lock().count(millis(now), EventClass::OperatorsEnded { kind, is_done });
+                self.lock().count_event(millis(now), EventClass::OperatorsEnded { kind, is_done });
             }
             // Omit the reason: it may contain a key, which a viewer may not be allowed to read.
             TraceEvent::Quarantined { shard, .. } => {
@@ -198,7 +198,7 @@ impl Telemetry {
             TraceEvent::Decision(kind, text) => match kind {
                 DecisionKind::Repair => self.record_event(now, EventKind::Repair, text.clone()),
                 DecisionKind::Move => self.record_event(now, EventKind::Move, text.clone()),
-                DecisionKind::Other => self.record_event(now, EventKind::Decision, text.clone()),
+                DecisionKind::Other => self.record_event(now, EventKind::ProphetDecision, text.clone()),
                 // Finished operators are counted by `EventClass::OperatorsEnded` instead.
                 DecisionKind::OperatorEnd => {}
             },
@@ -214,7 +214,7 @@ impl Telemetry {
         let epoch_ms = unix_time.as_millis() as i64 - now;
         // Ignore small differences, which arise because the two clocks are never read at the same instant. Otherwise an
         // event's time would vary between responses.
-        if epoch_ms.abs_diff(state.epoch_ms) > CLOCK_STEP_MS {
+        if epoch_ms.abs_diff(state.epoch_ms) > CLOCK_JUMP_THRESHOLD_MS {
             state.epoch_ms = epoch_ms;
         }
         if let Some(run) = state.own_run() {
@@ -227,7 +227,7 @@ impl Telemetry {
                 state.record_event(at, kind, text);
             }
         }
-        state.record(now, Recorded::Sample(sample));
+        state.record(now, RecordContent::RecordContent(sample));
         state.trim(now);
     }
 
@@ -291,7 +291,7 @@ impl Telemetry {
         let mut events = Vec::new();
         for run in state.runs.values() {
             for record in &run.records {
-                if let Recorded::Event(kind, text) = &record.content {
+                if let RecordContent::Event(kind, text) = &record.content {
                     let unix_ms = record.at.saturating_add(state.epoch_ms);
                     events.push(NodeEvent { unix_ms, kind: *kind, text: text.clone(), node: run.info.name.clone() });
                 }
@@ -312,7 +312,7 @@ impl TelemetryState {
     }
 
     /// Counts an event, and returns the new count.
-    fn count(&mut self, at: i64, class: EventClass) -> u64 {
+    fn count_event(&mut self, at: i64, class: EventClass) -> u64 {
         let (last, count) = self.event_counts.entry(class).or_default();
         *last = at;
         *count += 1;
@@ -323,10 +323,10 @@ impl TelemetryState {
         if text.len() > TEXT_BYTES_MAX {
             text = format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]);
         }
-        self.record(at, Recorded::Event(kind, text));
+        self.record(at, RecordContent::Event(kind, text));
     }
 
-    fn record(&mut self, at: i64, content: Recorded) {
+    fn record(&mut self, at: i64, content: RecordContent) {
         if let Some(run) = self.own_run() {
             run.last_number += 1;
             run.records.push_back(Record { number: run.last_number, at, content });
@@ -336,8 +336,8 @@ impl TelemetryState {
     /// Drops the oldest samples, and the oldest events of each kind, until all limits are met.
     fn trim(&mut self, now: i64) {
         let kind_of = |record: &Record| match record.content {
-            Recorded::Sample(_) => None,
-            Recorded::Event(kind, _) => Some(kind),
+            RecordContent::RecordContent(_) => None,
+            RecordContent::Event(kind, _) => Some(kind),
         };
         let mut times: BTreeMap<Option<EventKind>, Vec<i64>> = BTreeMap::new();
         for record in self.runs.values().flat_map(|run| &run.records) {
@@ -375,11 +375,11 @@ fn summarize_event_count(class: EventClass, count: u64, name: &str) -> Option<(E
             let text = format!("Prophet has {} {operators}", if is_done { "finished" } else { "cancelled" });
             Some((if kind == "repair" { EventKind::Repair } else { EventKind::Move }, text))
         }
-        EventClass::Burst(kind) if count > burst_max(kind) => {
-            let more = counted(count - burst_max(kind), &format!("more {} event", kind.name()));
+        EventClass::RateLimited(kind) if count > events_per_sample_max(kind) => {
+            let more = counted(count - events_per_sample_max(kind), &format!("more {} event", kind.name()));
             Some((kind, format!("{name} had {more}, not listed here")))
         }
-        EventClass::Burst(_) => None,
+        EventClass::RateLimited(_) => None,
     }
 }
 
@@ -443,11 +443,11 @@ mod tests {
     fn retries_of_an_admin_command_are_recorded_as_one_event() {
         let telemetry = node(1, at(0));
         for second in 0..100 {
-            ["recover", "give up"].iter().for_each(|text| telemetry.open_command(at(second), text));
+            ["recover", "give up"].iter().for_each(|text| telemetry.record_command_start(at(second), text));
         }
-        telemetry.close_command("give up");
-        ["recover", "give up"].iter().for_each(|text| telemetry.open_command(at(100), text));
-        telemetry.open_command(at(161), "recover");
+        telemetry.mark_command_finished("give up");
+        ["recover", "give up"].iter().for_each(|text| telemetry.record_command_start(at(100), text));
+        telemetry.record_command_start(at(161), "recover");
         let commands = telemetry.events().into_iter().filter(|event| event.kind == EventKind::Command);
         assert_eq!(commands.map(|event| event.text).collect::<Vec<_>>(), ["recover", "give up", "give up", "recover"]);
     }

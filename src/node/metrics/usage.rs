@@ -34,10 +34,10 @@ const LARGE_REQUEST_BYTES: u64 = 64 << 10;
 /// When a [`UsageTable`] reaches this many names (users, addresses or keys), it is pruned to its busiest ones.
 const NAMES_MAX: usize = 1024;
 /// A pruned [`UsageTable`] keeps this many of the busiest names by request count, and as many by bytes.
-const NAMES_KEPT: usize = 128;
+const BUSIEST_NAMES_KEPT: usize = 128;
 /// A `ctl top` report lists this many of the busiest users, addresses and keys by request count, as many by bytes, and
 /// as many slow requests.
-const NAMES_REPORTED: usize = 32;
+const TOP_ENTRIES_REPORTED: usize = 32;
 const NAME_BYTES_MAX: usize = 128;
 const SLOW_REQUESTS_MAX: usize = 128;
 
@@ -53,7 +53,7 @@ impl UsageTable {
             return;
         }
         if self.0.len() >= NAMES_MAX {
-            *self = self.busiest(NAMES_KEPT);
+            *self = self.busiest(BUSIEST_NAMES_KEPT);
         }
         self.0.insert(Bytes::copy_from_slice(name), (requests, bytes));
     }
@@ -168,16 +168,16 @@ impl UsageTracker {
     pub fn top(&self, now: Instant) -> Top {
         let counts = self.lock_at(now);
         let busiest = std::array::from_fn(|nth| {
-            let mut table = counts.current.tables[nth].busiest(NAMES_KEPT);
-            let before = counts.previous.iter().flat_map(|before| before.tables[nth].busiest(NAMES_KEPT).0);
+            let mut table = counts.current.tables[nth].busiest(BUSIEST_NAMES_KEPT);
+            let before = counts.previous.iter().flat_map(|before| before.tables[nth].busiest(BUSIEST_NAMES_KEPT).0);
             before.for_each(|(name, counts)| table.add(&name, counts));
             let busy = |(name, (requests, bytes))| TopEntry { name, requests, bytes };
-            table.busiest(NAMES_REPORTED).0.into_iter().map(busy).collect()
+            table.busiest(TOP_ENTRIES_REPORTED).0.into_iter().map(busy).collect()
         });
         Top {
             window: counts.window(now),
-            busiest,
-            slow: counts.slow_requests.iter().take(NAMES_REPORTED).cloned().collect(),
+            busiest_users_addresses_keys: busiest,
+            slow: counts.slow_requests.iter().take(TOP_ENTRIES_REPORTED).cloned().collect(),
         }
     }
 
@@ -205,13 +205,13 @@ mod tests {
         }
         usage.count(now, [b"", b"c", b"long"], 1 << 30, || None);
         assert!(usage.lock().current.tables[2].0.len() <= NAMES_MAX);
-        let [users, addresses, keys] = usage.top(now + PERIOD).busiest;
+        let [users, addresses, keys] = usage.top(now + PERIOD).busiest_users_addresses_keys;
         let requests = |all: &[TopEntry], name: &[u8]| all.iter().find(|busy| busy.name == name).unwrap().requests;
         assert!(users.is_empty() && keys.iter().all(|key| key.name.len() <= NAME_BYTES_MAX));
         assert!(requests(&addresses, b"a").abs_diff(200_000) < 20_000);
         assert!(requests(&keys, b"hot").abs_diff(100_000) < 15_000 && requests(&keys, b"long") == 1);
         let [(ShardId(1), of_shard)] = usage.shard_load(now + PERIOD).requests[..] else { panic!("one shard is used") };
         assert!(of_shard.abs_diff(400_000) < 40_000);
-        assert!(usage.top(now + 2 * PERIOD).busiest.iter().all(Vec::is_empty));
+        assert!(usage.top(now + 2 * PERIOD).busiest_users_addresses_keys.iter().all(Vec::is_empty));
     }
 }

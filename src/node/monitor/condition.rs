@@ -33,11 +33,11 @@ pub(crate) async fn measure_delays(
         env.sleep(pause).await;
         let now = env.now();
         cpu.add(now, now.since(began + pause).max(driver_delays.cycles.take().unwrap_or_default()));
-        driver_delays.commits.take().into_iter().for_each(|took| disk.add(now, took));
+        driver_delays.commit_duration.take().into_iter().for_each(|took| disk.add(now, took));
         let [cpu, disk] = [&cpu, &disk].map(|samples| samples.median(now).unwrap_or_default());
         let _ = condition.try_send(NodeCondition {
             store: context.identity.get().store,
-            delays: [cpu, disk, context.router.measure_peers()],
+            delay_by_cause: [cpu, disk, context.router.measure_median_round_trip()],
             has_corrupt_file: disk_state.has_corrupt_file(),
         });
     }

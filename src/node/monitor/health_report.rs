@@ -50,7 +50,7 @@ impl HealthReporter {
             self.context.status().rejoin.is_out_of_service().then(|| HealthNote::NotReady.entry("")),
             self.context.status().other_clusters().map(|others| HealthNote::OtherClusters.entry(&others.description)),
             self.context.status().why_waiting_for_restore().map(|reason| HealthNote::RestorePending.entry(&reason)),
-            self.ignored_stores().map(|stores| HealthNote::IgnoresStores.entry(&stores)),
+            self.ignored_stores().map(|stores| HealthNote::IgnoresOtherStores.entry(&stores)),
             self.config_warnings().map(|warnings| HealthNote::SuspectConfig.entry(&warnings)),
             self.context.config.is_standalone().then(|| HealthNote::Standalone.entry("")),
             self.context.config.console_address().map(|address| HealthNote::ConsoleAddress.entry(&address)),
@@ -93,7 +93,7 @@ impl HealthReporter {
     }
 
     /// Returns the main sources of this node's load.
-    pub fn top(&self) -> Response {
+    pub fn top_load_sources(&self) -> Response {
         Response::Top(
             self.context.identity.get().store,
             Box::new(self.context.metrics.usage.top(self.context.env.now())),
@@ -126,10 +126,10 @@ pub(crate) async fn export_cluster_health(context: Arc<Context>, discovered: wat
             let diagnosis = checker.diagnose().await;
             context.metrics.set_cluster_health(Some(&diagnosis.health()));
             if let Some(time) = diagnosis.last_backup {
-                context.metrics.last_backup(time);
+                context.metrics.set_last_backup_time(time);
             }
             if let Some(time) = diagnosis.last_restore_point {
-                context.metrics.last_restore_point(time);
+                context.metrics.set_last_restore_point(time);
             }
         } else {
             context.metrics.set_cluster_health(None);

@@ -24,8 +24,8 @@ pub(crate) async fn watch(router: Router) {
     let timeout = OUTAGE_MIN.max(router.election_timeout() * CUT_OFF_ELECTION_TIMEOUTS);
     loop {
         env.sleep(CHECK_INTERVAL).await;
-        let is_suspect = status.take_failure() || router.seems_isolated();
-        let has_served = status.take_success();
+        let is_suspect = status.take_request_failure_flag() || router.seems_isolated();
+        let has_served = status.take_has_recent_success();
         if is_suspect && !has_served && within(env, timeout, wait_for_service(&router)).await.is_none() {
             status.set_isolated(true);
             wait_for_service(&router).await;
@@ -38,7 +38,7 @@ pub(crate) async fn watch(router: Router) {
 async fn wait_for_service(router: &Router) {
     // Overlap the reads, so that a lost one causes no delay. The timeout bounds how many are in flight.
     let mut reads = FuturesUnordered::new();
-    while !router.node_status().take_success() {
+    while !router.node_status().take_has_recent_success() {
         reads.push(within(router.env(), READ_TIMEOUT, router.can_read_some_shard()));
         let success = async {
             while let Some(result) = reads.next().await {

@@ -19,7 +19,7 @@ use crate::{
 const TELEMETRY_NEIGHBOURS: usize = 3;
 /// The delays before the initial telemetry copies, which precede the first sample. There are several because the
 /// neighbours may stop soon in a rolling restart, and the first attempt may come before this node's store is open.
-const INITIAL_COPY_DELAYS: [Duration; 3] =
+const INITIAL_TELEMETRY_FETCH_DELAYS: [Duration; 3] =
     [Duration::from_millis(200), Duration::from_millis(500), Duration::from_secs(1)];
 
 /// Returns the telemetry samples and events after `cursor`, which the requesting peer lacks.
@@ -50,7 +50,7 @@ async fn run(context: Arc<Context>) {
     let checker = HealthChecker::new(context.router.clone());
     let read = || CounterReading { at: env.now(), cpu: env.process_cpu_time(), totals: metrics.request_totals() };
     let mut before = read();
-    for pause in INITIAL_COPY_DELAYS {
+    for pause in INITIAL_TELEMETRY_FETCH_DELAYS {
         env.sleep(pause).await;
         checker.copy_telemetry(&metrics.telemetry, TELEMETRY_NEIGHBOURS).await;
     }
@@ -90,7 +90,7 @@ impl CounterReading {
         requests.shrink_to_fit();
         LoadSample {
             window_ms: narrow(self.at.since(before.at).as_millis() as u64),
-            requests,
+            requests_by_latency_bucket: requests,
             errors: narrow(self.totals.errors.saturating_sub(before.totals.errors)),
             cpu_ms: narrow(self.cpu.saturating_sub(before.cpu).as_millis() as u64),
             ..LoadSample::default()
@@ -103,7 +103,7 @@ enum UnresponsiveState {
     /// The neighbour has missed only one request, at the given time. That can happen to a busy node.
     Suspected(Instant),
     /// The neighbour has missed several requests in a row, and the timeline has an event for that.
-    Reported,
+    ReportedOnTimeline,
 }
 
 #[derive(Default)]
@@ -116,15 +116,15 @@ impl UnresponsiveNeighbours {
     fn record_result(&mut self, now: Instant, store: StoreId, has_responded: bool) -> Option<(Instant, &'static str)> {
         let before = self.0.remove(&store);
         if has_responded {
-            return matches!(before, Some(UnresponsiveState::Reported)).then_some((now, "answers again"));
+            return matches!(before, Some(UnresponsiveState::ReportedOnTimeline)).then_some((now, "answers again"));
         }
         self.0.insert(
             store,
-            if before.is_none() { UnresponsiveState::Suspected(now) } else { UnresponsiveState::Reported },
+            if before.is_none() { UnresponsiveState::Suspected(now) } else { UnresponsiveState::ReportedOnTimeline },
         );
         match before {
             Some(UnresponsiveState::Suspected(since)) => Some((since, "does not answer")),
-            Some(UnresponsiveState::Reported) | None => None,
+            Some(UnresponsiveState::ReportedOnTimeline) | None => None,
         }
     }
 }

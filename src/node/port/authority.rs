@@ -15,9 +15,9 @@ const FILLER_BYTES: [u8; 2] = [b'X', 0xfc];
 
 /// What an HPACK integer encodes.
 #[derive(Clone, Copy)]
-enum Integer {
+enum HpackIntegerKind {
     /// An integer with no string after it: the table index of a complete field, or a size update of the dynamic table.
-    Standalone,
+    WithoutLiteral,
     /// The table index of a header name, or zero if the name follows as a literal.
     NameIndex,
     /// The length of a string literal.
@@ -42,7 +42,7 @@ enum HpackState {
     /// Expecting the length of a string literal.
     String { is_name: bool, is_authority: bool },
     /// Reading the continuation bytes of an integer.
-    Integer { kind: Integer, value: u64, shift: u32 },
+    Integer { kind: HpackIntegerKind, value: u64, shift: u32 },
     /// Reading a string literal, with the number of bytes that remain.
     StringLiteral(StringLiteral, u64),
 }
@@ -56,13 +56,13 @@ impl AuthorityRewriter {
         for byte in block {
             self.0 = match self.0 {
                 HpackState::Field => match *byte {
-                    0x80.. => start_integer(Integer::Standalone, *byte, 7),
-                    0x40.. => start_integer(Integer::NameIndex, *byte, 6),
-                    0x20.. => start_integer(Integer::Standalone, *byte, 5),
-                    _ => start_integer(Integer::NameIndex, *byte, 4),
+                    0x80.. => start_integer(HpackIntegerKind::WithoutLiteral, *byte, 7),
+                    0x40.. => start_integer(HpackIntegerKind::NameIndex, *byte, 6),
+                    0x20.. => start_integer(HpackIntegerKind::WithoutLiteral, *byte, 5),
+                    _ => start_integer(HpackIntegerKind::NameIndex, *byte, 4),
                 },
                 HpackState::String { is_name, is_authority } => start_integer(
-                    Integer::Length(StringLiteral { is_name, is_huffman: *byte >= 0x80, is_authority }),
+                    HpackIntegerKind::Length(StringLiteral { is_name, is_huffman: *byte >= 0x80, is_authority }),
                     *byte,
                     7,
                 ),
@@ -86,17 +86,17 @@ impl AuthorityRewriter {
 }
 
 /// Returns the parser state after `first`, the first byte of an integer with a prefix of `bits` bits.
-fn start_integer(kind: Integer, first: u8, bits: u32) -> HpackState {
+fn start_integer(kind: HpackIntegerKind, first: u8, bits: u32) -> HpackState {
     let all = (1 << bits) - 1;
     let value = u64::from(first) & all;
     if value == all { HpackState::Integer { kind, value, shift: 0 } } else { after_integer(kind, value) }
 }
 
-fn after_integer(kind: Integer, value: u64) -> HpackState {
+fn after_integer(kind: HpackIntegerKind, value: u64) -> HpackState {
     match kind {
-        Integer::Standalone => HpackState::Field,
-        Integer::NameIndex => HpackState::String { is_name: value == 0, is_authority: value <= AUTHORITY_INDEX },
-        Integer::Length(text) => {
+        HpackIntegerKind::WithoutLiteral => HpackState::Field,
+        HpackIntegerKind::NameIndex => HpackState::String { is_name: value == 0, is_authority: value <= AUTHORITY_INDEX },
+        HpackIntegerKind::Length(text) => {
             let fits = !text.is_name || value == AUTHORITY_NAMES[usize::from(text.is_huffman)].len() as u64;
             continue_literal(StringLiteral { is_authority: text.is_authority && fits, ..text }, value)
         }

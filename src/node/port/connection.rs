@@ -9,9 +9,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::guarded::GuardedStream;
 
 /// While a port is closing, a client that sends nothing for this long is assumed not to be in the middle of a request.
-const LINGER_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
+const IDLE_BEFORE_CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 /// While a port is closing, the maximum time to wait for a client to stop sending.
-const LINGER_MAX: Duration = Duration::from_secs(1);
+const WAIT_BEFORE_CLOSE_MAX: Duration = Duration::from_secs(1);
 
 /// An accepted connection.
 pub struct Connection {
@@ -22,7 +22,7 @@ pub struct Connection {
     pub(super) env: Platform,
     pub(super) signals: CloseSignals,
     /// Maximum time to wait for the client to close its side: `limits.request-deadline`.
-    linger_max: Duration,
+    client_close_timeout: Duration,
 }
 
 /// The signals that tell a connection to close.
@@ -53,7 +53,7 @@ impl Connection {
     ) -> Connection {
         let stream = GuardedStream::new(env.clone(), stream, limits);
         let signals = CloseSignals { closing, evicted };
-        Connection { stream, client, env, signals, linger_max: limits.request_deadline }
+        Connection { stream, client, env, signals, client_close_timeout: limits.request_deadline }
     }
 
     /// Returns the signal that is raised when the port closes for a shutdown or an outage. The protocol should then
@@ -65,7 +65,7 @@ impl Connection {
     /// Closes the connection, and discards whatever the client still sends. The kernel resets a connection that is
     /// closed with unread bytes, so a client that sends everything before it reads would never see its last responses.
     pub async fn close(self) {
-        let Connection { stream, env, signals, linger_max, .. } = self;
+        let Connection { stream, env, signals, client_close_timeout: linger_max, .. } = self;
         let mut stream = stream.into_inner();
         let mut dropped = vec![0; 8 << 10];
         let until_closed = async {
@@ -80,7 +80,7 @@ impl Connection {
             () = signals.closing.raised() => {}
         }
         let until_quiet =
-            async { while let Some(Ok(1..)) = within(&env, LINGER_IDLE_TIMEOUT, stream.read(&mut dropped)).await {} };
-        within(&env, LINGER_MAX, until_quiet).await;
+            async { while let Some(Ok(1..)) = within(&env, IDLE_BEFORE_CLOSE_TIMEOUT, stream.read(&mut dropped)).await {} };
+        within(&env, WAIT_BEFORE_CLOSE_MAX, until_quiet).await;
     }
 }

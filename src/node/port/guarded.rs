@@ -21,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 /// The timeout of an incomplete request restarts each time this many more bytes have arrived. A slow link can thus
 /// deliver a large request, but a client that trickles single bytes cannot hold a connection.
-const PROGRESS_BYTES: usize = 16 << 10;
+const TIMEOUT_RESET_BYTES: usize = 16 << 10;
 /// Maximum number of bytes that are read ahead while a response is streamed. Beyond that, the client is treated as if
 /// it had half-closed the connection.
 const READ_AHEAD_BYTES: usize = 4 << 10;
@@ -155,7 +155,7 @@ impl GuardedStream {
             self.stall_timer = None;
             return Poll::Pending;
         }
-        let step = bytes / PROGRESS_BYTES;
+        let step = bytes / TIMEOUT_RESET_BYTES;
         let has_ended = self.progress.has_ended.swap(false, Relaxed);
         self.stall_timer.take_if(|(started_at, _)| has_ended || *started_at != step);
         let (_, timer) = self.stall_timer.get_or_insert_with(|| (step, self.env.sleep(self.stall_timeout).boxed()));

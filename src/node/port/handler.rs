@@ -26,7 +26,7 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Returns whether an overloaded node should close the connection instead of responding with 503, given the first
     /// bytes of the request. Some clients retry only after a closed connection.
-    fn prefers_close(_head: &[u8]) -> bool {
+    fn closes_connection_on_overload(_head: &[u8]) -> bool {
         false
     }
 

@@ -52,36 +52,36 @@ pub(super) struct Http1Server {
     pub limits: Limits,
     port_type: PortType,
     status: Arc<NodeStatus>,
-    browsers: BrowserGuard,
+    browser_guard: BrowserGuard,
     buffers: ReadBufferPools,
     /// Value of the `Keep-Alive` response header. `None` if the port does not close idle connections.
     keep_alive: Option<HeaderValue>,
     /// Each response that has taken over its connection to stream events (see [`Takeover`]) holds a clone of this
     /// sender, so that a shutdown can wait for all of them.
-    streaming: mpsc::Sender<Infallible>,
+    streaming_response_guard: mpsc::Sender<Infallible>,
 }
 
 /// A response extension that takes the connection over from hyper, and streams the body itself until the client
 /// disconnects. Watches use it, because hyper's buffers would make up most of a watcher's memory. The stream then no
 /// longer counts against the connection limits.
-pub struct Takeover(Arc<Mutex<Option<TakeoverWriter>>>);
+pub struct ConnectionTakeover(Arc<Mutex<Option<TakeoverWriter>>>);
 
 /// Writes a response that has taken over its connection. The arguments are the stream, the encoded response head, and
 /// whether to use chunked encoding.
 type TakeoverWriter = Box<dyn FnOnce(Box<dyn ByteStream>, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send>;
 
-impl Clone for Takeover {
+impl Clone for ConnectionTakeover {
     fn clone(&self) -> Self {
-        Takeover(self.0.clone())
+        ConnectionTakeover(self.0.clone())
     }
 }
 
-impl Takeover {
+impl ConnectionTakeover {
     /// `write` receives the socket, the encoded response head, and whether the body must use chunked encoding.
     pub fn new(
         write: impl FnOnce(Box<dyn ByteStream>, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send + 'static,
     ) -> Self {
-        Takeover(Arc::new(Mutex::new(Some(Box::new(write)))))
+        ConnectionTakeover(Arc::new(Mutex::new(Some(Box::new(write)))))
     }
 }
 
@@ -95,7 +95,7 @@ struct Http1Connection<'a, H> {
     progress: &'a Arc<RequestProgress>,
     is_over_limit: bool,
     /// Set by a response that takes over the connection: its writer, its encoded head, and whether its body is chunked.
-    takeover: OnceLock<(Takeover, Vec<u8>, bool)>,
+    takeover: OnceLock<(ConnectionTakeover, Vec<u8>, bool)>,
 }
 
 impl Http1Server {
@@ -111,9 +111,9 @@ impl Http1Server {
                 limits,
                 port_type,
                 status,
-                browsers: context.browsers.clone(),
+                browser_guard: context.browsers.clone(),
                 keep_alive,
-                streaming,
+                streaming_response_guard: streaming,
             }),
             streams,
         )
@@ -141,7 +141,7 @@ impl Http1Server {
         } else {
             self.keep_alive.is_some().then_some(limits.header_timeout)
         };
-        let mut metered = MeteredStream::new(stream, self.buffers.clone(), &progress, H::prefers_close);
+        let mut metered = MeteredStream::new(stream, self.buffers.clone(), &progress, H::closes_connection_on_overload);
         let result = {
             let service = service_fn(|request| exchange.respond(request).map(Ok::<_, Infallible>));
             let served = http1::Builder::new()
@@ -180,10 +180,10 @@ impl Http1Server {
         }
         let must_refuse_head = metered.is_out_of_memory && !metered.prefers_close;
         drop(metered);
-        if let Some((Takeover(write), head, is_chunked)) = exchange.takeover.into_inner() {
+        if let Some((ConnectionTakeover(write), head, is_chunked)) = exchange.takeover.into_inner() {
             let write = lock(&write).take().expect("a takeover's writer is taken only once");
             let written = write(connection.stream.into_inner(), head, is_chunked);
-            let streaming = self.streaming.clone();
+            let streaming = self.streaming_response_guard.clone();
             return connection.env.spawn("watch", written.map(move |()| drop(streaming)));
         }
         if must_refuse_head {
@@ -208,7 +208,7 @@ impl<H: Handler> Http1Connection<'_, H> {
         // later: reading it would send `100 Continue`, and the client would transmit it for nothing.
         let expects_continue = head.headers.contains_key(header::EXPECT);
         let shared_body = (!body.is_end_stream()).then(|| SharedRequestBody::new(body));
-        let mut refusal = self.server.browsers.reject_if_foreign(self.env, self.server.port_type, self.client, &head);
+        let mut refusal = self.server.browser_guard.reject_if_foreign(self.env, self.server.port_type, self.client, &head);
         let request = Request::from_parts(head, shared_body.clone().map_or_else(Body::empty, Body::new));
         if refusal.is_none() && self.is_over_limit {
             refusal = self.handler.refuse_unless_probe(&request, too_many_connections());

@@ -35,7 +35,7 @@ const CALL_WINDOW_BYTES: RangeInclusive<usize> = 64 << 10..=512 << 10;
 /// Size of a connection's flow-control window, as a multiple of one call's window. The factor is large because `h2`
 /// counts each unread frame as 256 bytes, and closes the connection if they exceed half of its window. A single call
 /// can fill its own window with tiny frames, such as 7-byte lease keep-alives.
-const CONNECTION_WINDOW_FACTOR: usize = 128;
+const CALL_WINDOWS_PER_CONNECTION: usize = 128;
 /// Response bytes that may be buffered for one call, in addition to its latest response.
 const SEND_BUFFER_BYTES: usize = 16 << 10;
 
@@ -69,17 +69,17 @@ pub(super) async fn serve(
             Ok::<_, Infallible>(response)
         })
     });
-    let window = (limits.bodies_bytes_max() / (2 * CONNECTION_WINDOW_FACTOR))
+    let window = (limits.bodies_bytes_max() / (2 * CALL_WINDOWS_PER_CONNECTION))
         .clamp(*CALL_WINDOW_BYTES.start(), *CALL_WINDOW_BYTES.end());
     let calls_max = u32::try_from(limits.requests_in_flight_max).unwrap_or(u32::MAX);
-    let mut builder = http2::Builder::new(CallExecutor { spawn, is_broken });
+    let mut builder = http2::Builder::new(CallExecutor { spawn, is_connection_broken: is_broken });
     builder
         .auto_date_header(false)
         .max_concurrent_streams(calls_max)
         // A client whose deadlines expire together may cancel all its calls at the same time.
         .max_pending_accept_reset_streams(calls_max as usize)
         .max_header_list_size(limits.header_bytes_max as u32)
-        .initial_connection_window_size((window * CONNECTION_WINDOW_FACTOR) as u32)
+        .initial_connection_window_size((window * CALL_WINDOWS_PER_CONNECTION) as u32)
         .initial_stream_window_size(window as u32)
         .max_send_buf_size(SEND_BUFFER_BYTES);
     let mut served = pin!(builder.serve_connection(TokioIo::new(&socket), service));
@@ -99,12 +99,12 @@ pub(super) async fn serve(
 struct CallExecutor {
     spawn: Spawn,
     /// Set if a call was dropped before it completed, as happens when the node exits.
-    is_broken: Arc<AtomicBool>,
+    is_connection_broken: Arc<AtomicBool>,
 }
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CallExecutor {
     fn execute(&self, call: F) {
-        (self.spawn)(Box::pin(Call { guard: BreakConnectionOnDrop(Some(self.is_broken.clone())), call }));
+        (self.spawn)(Box::pin(Call { guard: BreakConnectionOnDrop(Some(self.is_connection_broken.clone())), call }));
     }
 }
 

@@ -17,10 +17,10 @@ struct ConnectionCounts {
     /// Number of connections within the limits, by client address.
     per_client: BTreeMap<String, usize>,
     /// Number of connections that were accepted beyond the limits, for health probes.
-    spare: usize,
+    over_limit_for_probes: usize,
     /// Handles for closing the newest connections that were accepted beyond the limits, for health probes. Dropping a
     /// handle signals its connection to close.
-    evictions: VecDeque<SignalSender>,
+    spare_connection_closers: VecDeque<SignalSender>,
 }
 
 /// Admits a port's connections, up to a total and a per-client limit.
@@ -28,7 +28,7 @@ pub(super) struct ConnectionLimiter {
     open: Arc<Mutex<ConnectionCounts>>,
     total_max: usize,
     per_client_max: usize,
-    spare_max: usize,
+    health_probe_slots_max: usize,
 }
 
 /// Counts a connection as open until dropped. Holds the client's address, or `None` for a connection that was accepted
@@ -39,9 +39,9 @@ impl ConnectionLimiter {
     pub fn new(total_max: usize, per_client_max: usize, spare_max: usize) -> ConnectionLimiter {
         let open = Arc::<Mutex<ConnectionCounts>>::default();
         gauge("connections", &open, |open| lock(open).total);
-        gauge("spare connections", &open, |open| lock(open).spare);
+        gauge("spare connections", &open, |open| lock(open).over_limit_for_probes);
         gauge("addresses with connections", &open, |open| lock(open).per_client.len());
-        ConnectionLimiter { open, total_max, per_client_max, spare_max }
+        ConnectionLimiter { open, total_max, per_client_max, health_probe_slots_max: spare_max }
     }
 
     /// Returns whether all connections have closed, ignoring those accepted beyond the limits for health probes.
@@ -53,7 +53,7 @@ impl ConnectionLimiter {
     /// probes, and a signal that is raised when it must give that slot up. Returns `None` if even the spare slots are
     /// full.
     pub fn admit(&self, from: &str) -> Option<(ConnectionPermit, Option<Signal>)> {
-        let ConnectionLimiter { open, spare_max, .. } = self;
+        let ConnectionLimiter { open, health_probe_slots_max: spare_max, .. } = self;
         let mut counts = lock(open);
         invariant!(
             counts.per_client.values().sum::<usize>() == counts.total,
@@ -63,7 +63,7 @@ impl ConnectionLimiter {
         );
         invariant!(
             counts.total <= self.total_max
-                && counts.spare <= *spare_max
+                && counts.over_limit_for_probes <= *spare_max
                 && counts.per_client.values().all(|count| (1..=self.per_client_max).contains(count)),
             "connection counts exceed the port's limits, or list an address without connections"
         );
@@ -81,16 +81,16 @@ impl ConnectionLimiter {
         );
         // Evict the oldest of the connections that were accepted beyond the limits. Otherwise client pools that connect
         // before they have a request would hold all the slots that are meant for health probes.
-        if counts.evictions.len() >= spare_max / 2 {
-            counts.evictions.pop_front();
+        if counts.spare_connection_closers.len() >= spare_max / 2 {
+            counts.spare_connection_closers.pop_front();
         }
-        if counts.spare >= *spare_max {
+        if counts.over_limit_for_probes >= *spare_max {
             return None;
         }
         let eviction = SignalSender::new();
         let evicted = eviction.signal();
-        counts.spare += 1;
-        counts.evictions.push_back(eviction);
+        counts.over_limit_for_probes += 1;
+        counts.spare_connection_closers.push_back(eviction);
         Some((ConnectionPermit(open.clone(), None), Some(evicted)))
     }
 }
@@ -99,7 +99,7 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut open = lock(&self.0);
         let Some(from) = self.1.take() else {
-            open.spare -= 1;
+            open.over_limit_for_probes -= 1;
             return;
         };
         open.total -= 1;

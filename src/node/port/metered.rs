@@ -45,7 +45,7 @@ pub(super) struct MeteredStream<'a, S> {
     stream: &'a mut S,
     buffers: ReadBufferPools,
     progress: &'a RequestProgress,
-    large_reads: Option<Reservation>,
+    large_read_reservation: Option<Reservation>,
     header_reservations: Vec<Reservation>,
     /// The largest header size in bytes for which memory is reserved.
     reserved_header_bytes: usize,
@@ -69,7 +69,7 @@ impl<'a, S> MeteredStream<'a, S> {
             stream,
             buffers,
             progress,
-            large_reads: None,
+            large_read_reservation: None,
             header_reservations,
             reserved_header_bytes: READ_BUFFER_BYTES_MIN,
             is_out_of_memory: false,
@@ -98,7 +98,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<'_, S> {
         self.reserve_header_memory()?;
         let before = out.filled().len();
         let begins_head = self.progress.bytes() == 0;
-        if self.large_reads.is_some() {
+        if self.large_read_reservation.is_some() {
             ready!(Pin::new(&mut self.stream).poll_read(context, out))?;
         } else {
             // Read into a small stack buffer: copying the received bytes is cheaper than zeroing hyper's buffer first.
@@ -108,9 +108,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<'_, S> {
             let read = short.filled().len();
             out.put_slice(short.filled());
             if read == SHORT_READ_BYTES {
-                self.large_reads = self.buffers.large_reads.try_reserve(1).ok();
+                self.large_read_reservation = self.buffers.large_reads.try_reserve(1).ok();
             }
-            if self.large_reads.is_some() {
+            if self.large_read_reservation.is_some() {
                 // Fill hyper's buffer, so that it grows. Ignoring the result is safe, since the next read sees the same
                 // error or EOF.
                 let _ = Pin::new(&mut self.stream).poll_read(context, out);

@@ -37,7 +37,7 @@ use self::limiter::ConnectionLimiter;
 pub use self::{
     connection::Connection,
     handler::{DynHandler, Handler},
-    http1::Takeover,
+    http1::ConnectionTakeover,
     port_type::{DescriptorLimits, PortType},
 };
 use crate::{

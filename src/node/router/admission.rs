@@ -32,7 +32,7 @@ const IN_FLIGHT_BYTES_MAX: Threshold<u64> = threshold!("admitted-bytes", 2 << 20
 const COSTLY_REQUEST_DIVISOR: u64 = 64;
 /// A store's budget of bytes in flight grows by [`IN_FLIGHT_BYTES_MAX`] for each multiple of this duration in its
 /// round-trip time, so that distance does not limit throughput.
-const ROUND_TRIP_STEP: Duration = Duration::from_millis(5);
+const ROUND_TRIP_PER_BUDGET_INCREMENT: Duration = Duration::from_millis(5);
 /// Estimated bytes per row, used to derive the cost of a page from its row limit.
 const ESTIMATED_ROW_BYTES: u64 = 256;
 /// Maximum time that a request waits for admission. It also waits no longer than half of its remaining time.
@@ -61,7 +61,7 @@ struct FairQueue {
     /// For each sender, the virtual time at which its last request finishes: that request's virtual start time plus its
     /// cost in bytes.
     finish_tags: BTreeMap<RequestOrigin, u64>,
-    arrivals: u64,
+    arrival_counter: u64,
     /// The waiting requests with their costs, ordered by virtual start time (see start-time fair queueing) and then by
     /// arrival.
     waiting: BTreeMap<(u64, u64), (u64, oneshot::Sender<AdmissionPermit>)>,
@@ -75,12 +75,12 @@ pub(super) struct AdmissionControl(Arc<Mutex<BTreeMap<AdmissionQueueKey, FairQue
 pub(super) struct AdmissionPermit {
     admission: AdmissionControl,
     queue_key: AdmissionQueueKey,
-    cost: u64,
+    cost_bytes: u64,
 }
 
 impl Drop for AdmissionPermit {
     fn drop(&mut self) {
-        self.admission.release(self.queue_key, self.cost);
+        self.admission.release(self.queue_key, self.cost_bytes);
     }
 }
 
@@ -106,8 +106,8 @@ impl AdmissionControl {
             let queue = queues.entry(queue_key).or_default();
             let finish_tag = queue.finish_tags.entry(origin).or_default();
             let start = queue.virtual_time.max(*finish_tag);
-            (*finish_tag, queue.arrivals, queue.budget) = (start + cost, queue.arrivals + 1, budget);
-            queue.waiting.insert((start, queue.arrivals), (cost, sender));
+            (*finish_tag, queue.arrival_counter, queue.budget) = (start + cost, queue.arrival_counter + 1, budget);
+            queue.waiting.insert((start, queue.arrival_counter), (cost, sender));
         }
         self.release(queue_key, 0);
         receiver
@@ -153,7 +153,7 @@ impl AdmissionControl {
         }
         // Send outside the lock: a permit whose receiver is gone is dropped here, and its release takes the lock.
         for (sender, cost) in admitted {
-            drop(sender.send(AdmissionPermit { admission: self.clone(), queue_key, cost }));
+            drop(sender.send(AdmissionPermit { admission: self.clone(), queue_key, cost_bytes: cost }));
         }
     }
 }
@@ -187,7 +187,7 @@ impl Router {
         cost: u64,
         remaining: Duration,
     ) -> Result<AdmissionPermit, Error> {
-        let steps = self.round_trip(queue_key.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_STEP) as u64;
+        let steps = self.round_trip(queue_key.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_PER_BUDGET_INCREMENT) as u64;
         let budget = IN_FLIGHT_BYTES_MAX.get() * (1 + steps);
         planted!(AdmitAll, let budget = u64::MAX);
         let mut permit = self.admission.enqueue(queue_key, origin, cost, budget);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use matrixkv_base::{
     types::{Attempts, Instant},
-    wire::{Exported, Found, Op, OpResult, TxnOp, TxnReply, Written},
+    wire::{ExportedPage, FoundValue, Op, OpResult, TxnOp, TxnReply, Written},
 };
 
 use super::{RequestOrigin, Router};
@@ -51,7 +51,7 @@ impl Router {
 }
 
 /// Extracts the result of a read, and fails on any other type of response.
-pub fn expect_found(response: OpResult) -> Result<Option<Found>, Error> {
+pub fn expect_found(response: OpResult) -> Result<Option<FoundValue>, Error> {
     if let OpResult::Found(found, _) = response { Ok(found) } else { Err(Error::unexpected_reply("a read")) }
 }
 
@@ -64,6 +64,6 @@ pub fn expect_written(response: OpResult) -> Result<Written, Error> {
 }
 
 /// Extracts the page of an export, and fails on any other type of response.
-pub fn expect_exported(response: OpResult) -> Result<Exported, Error> {
+pub fn expect_exported(response: OpResult) -> Result<ExportedPage, Error> {
     if let OpResult::Exported(page) = response { Ok(page) } else { Err(Error::unexpected_reply("an export")) }
 }

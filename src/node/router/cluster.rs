@@ -13,7 +13,7 @@ use matrixkv_base::{
     probe::probe,
     types::{ClusterId, Instant, KeyRange, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        ClusterKnowledge, Inventory, MemberInfo, Policy, ProphetReply, ProphetRequest, Request, Response, StoreInfo,
+        ClusterKnowledge, Inventory, MemberInfo, ClusterPolicy, ProphetReply, ProphetRequest, Request, Response, StoreInfo,
     },
 };
 use matrixkv_env::{Channel, within};
@@ -56,7 +56,7 @@ impl RouterState {
     fn known_quarantined(&self) -> BTreeSet<ReplicaId> {
         let routes = self.cache.all().into_iter().filter(|route| self.local_quarantined.contains_key(&route.shard.id));
         let own = routes.filter_map(|route| route.shard.peer_on(self.store).map(|peer| peer.replica));
-        self.cluster_quarantined.iter().copied().chain(own).collect()
+        self.cluster_quarantined_replicas.iter().copied().chain(own).collect()
     }
 }
 
@@ -134,7 +134,7 @@ impl Router {
                 self.update_routes(&routes);
                 let mut state = lock(&self.state);
                 (state.cluster, state.prophet_leader) = (cluster, leader);
-                state.cluster_quarantined = quarantined.into_iter().collect();
+                state.cluster_quarantined_replicas = quarantined.into_iter().collect();
                 let store = state.store;
                 let mut routes = state.cache.all();
                 let quarantined = state.known_quarantined();
@@ -229,7 +229,7 @@ impl Router {
 
     /// Builds this node's inventory for a recovery: its replicas and what it knows about the cluster, including its
     /// copy of the users and settings (`policy`).
-    pub fn inventory(&self, policy: Option<Policy>) -> Inventory {
+    pub fn inventory(&self, policy: Option<ClusterPolicy>) -> Inventory {
         let (routes, stores) = self.routes_and_stores();
         let address_book = lock(&self.address_book).clone();
         let shards = routes.into_iter().map(|route| route.shard).collect();

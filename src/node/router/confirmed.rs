@@ -45,7 +45,7 @@ impl ReadConfirmations {
 }
 
 impl RouterState {
-    fn leads(&self, route: &ShardRoute) -> bool {
+    fn is_local_leader(&self, route: &ShardRoute) -> bool {
         route.leader.is_some_and(|leader| leader.store == self.store)
     }
 }
@@ -97,7 +97,7 @@ impl Router {
         let now = self.env.now();
         let mut state = lock(&self.state);
         let route = state.cache.find_before_arc(op.key())?.clone();
-        let as_of = state.confirmations.confirmed_at(&route).filter(|began| *began > freshness.required)?;
+        let as_of = state.confirmations.confirmed_at(&route).filter(|began| *began > freshness.last_read_required_after)?;
         let peer = self
             .local_voter_for_read(&state, &route, op, now)
             .filter(|own| state.slow_store(now) != Some(own.store))?;
@@ -139,7 +139,7 @@ impl Router {
         let keyspaces = keyspaces_range();
         let state = lock(&self.state);
         let led =
-            state.local_routes.values().filter(|route| state.leads(route) && route.shard.range.overlaps(&keyspaces));
+            state.local_routes.values().filter(|route| state.is_local_leader(route) && route.shard.range.overlaps(&keyspaces));
         led.map(|route| route.shard.id.0.wrapping_mul(route.term)).fold(0, u64::wrapping_add)
     }
 }

@@ -18,7 +18,7 @@ pub(super) const REFUSED_MESSAGE: &str = "the simulator has refused the request"
 pub(super) const DROPPED_MESSAGE: &str = "the simulator has dropped the answer";
 
 /// Timeout for a call that the simulator has postponed. The request must leave the node within this time.
-const POSTPONED_TIMEOUT: Duration = Duration::from_secs(1);
+const POSTPONED_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Router {
     /// Injects a fault before `op` is sent, by refusing or postponing it.
@@ -65,9 +65,9 @@ impl Rpc {
         let address = address.to_owned();
         self.env.spawn("postponed call", async move {
             pause.await;
-            let _ = rpc.call(channel, &address, request, POSTPONED_TIMEOUT).await;
+            let _ = rpc.call(channel, &address, request, POSTPONED_CALL_TIMEOUT).await;
         });
-        CallError::Lost
+        CallError::NoResponse
     }
 }
 
@@ -80,7 +80,7 @@ pub(super) fn is_commit(op: &Op) -> bool {
 }
 
 pub(super) fn is_txn_outcome_query(op: &Op) -> bool {
-    matches!(op, Op::Txn(step) if matches!(**step, TxnOp::Inquire(..)))
+    matches!(op, Op::Txn(step) if matches!(**step, TxnOp::QueryOutcomeOrAbort(..)))
 }
 
 /// Returns the response of a shard that has forgotten a transaction's outcome, as after a restart, a raft snapshot or a

@@ -122,7 +122,7 @@ impl Router {
             while !self.is_unresponsive_at(address) {
                 self.env.sleep(LEADER_POLL_INTERVAL).await;
             }
-            Err(CallError::Lost)
+            Err(CallError::NoResponse)
         };
         let call = self.rpc.call(Channel::Client, address, request, timeout);
         select(pin!(call), pin!(until_unresponsive)).await.factor_first().0

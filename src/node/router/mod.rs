@@ -67,7 +67,7 @@ use matrixkv_base::{
 };
 use matrixkv_env::{Backoff, Channel, Platform};
 pub(crate) use parts::{PageRequest, RevisionRequirement, ScanPart};
-use piggyback::Piggyback;
+use piggyback::NextRequestNotifier;
 use pings::PingTracker;
 pub use prophet::ProphetClient;
 pub(crate) use prophet_calls::KnownOperators;
@@ -93,7 +93,7 @@ const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
 /// Minimum number of read attempts that fit into the request deadline: each waits at most the deadline divided by this.
 const READ_ATTEMPTS_MIN: u32 = 4;
 /// How long a shard's reads go to its leader after the follower on this node failed to serve one.
-const FOLLOWER_BYPASS_TIME: Duration = Duration::from_secs(1);
+const AVOID_FAILED_FOLLOWER_DURATION: Duration = Duration::from_secs(1);
 /// How long a write is retried while leadership moves away from a store with a full disk. A longer wait would run into
 /// the Redis port's timeout, and the client would then get an unknown outcome instead of a definite refusal.
 const FULL_DISK_WAIT: Duration = Duration::from_millis(1500);
@@ -107,7 +107,7 @@ const ATTEMPTS_PER_BACKOFF: u32 = 4;
 /// How many attempts at an export's next page go to the store that served its earlier pages, if that store no longer
 /// has a replica of the shard. That store may be dead, so later attempts go to a current replica, which reports that
 /// the export has expired.
-const FORMER_EXPORT_STORE_ATTEMPTS: u32 = 2;
+const FORMER_REPLICA_EXPORT_ATTEMPTS: u32 = 2;
 
 const NOT_REGISTERED: &str = "this node is not registered with Prophet yet";
 
@@ -120,7 +120,7 @@ struct RouterState {
     /// This node's quarantined replicas, each with the reason.
     local_quarantined: BTreeMap<ShardId, String>,
     /// The quarantined replicas of all stores, as of Prophet's last response.
-    cluster_quarantined: BTreeSet<ReplicaId>,
+    cluster_quarantined_replicas: BTreeSet<ReplicaId>,
     store: StoreId,
     cluster: ClusterId,
     /// The member that leads Prophet, as last reported.
@@ -162,7 +162,7 @@ pub struct Router {
     address_book: Arc<Mutex<AddressBook>>,
     state: Arc<Mutex<RouterState>>,
     rng: Arc<Mutex<Rng>>,
-    piggyback: Arc<Piggyback>,
+    next_request_waker: Arc<NextRequestNotifier>,
     admission: AdmissionControl,
     node_status: Arc<NodeStatus>,
     /// The etcd layer, if the node runs one. It is set once, before the node serves requests.
@@ -227,7 +227,7 @@ impl Router {
             address_book,
             state,
             rng,
-            piggyback: Arc::default(),
+            next_request_waker: Arc::default(),
             admission: AdmissionControl::new(),
             node_status: Arc::default(),
             keyspaces: Arc::default(),
@@ -253,8 +253,8 @@ impl Router {
         &self.prophet
     }
 
-    pub(crate) fn piggyback(&self) -> &Piggyback {
-        &self.piggyback
+    pub(crate) fn piggyback(&self) -> &NextRequestNotifier {
+        &self.next_request_waker
     }
 
     /// Returns this node's status, such as whether it is starting or serving.
@@ -293,7 +293,7 @@ impl Router {
     }
 
     /// Returns this node's `limits.request-deadline`.
-    pub(crate) fn deadline(&self) -> Duration {
+    pub(crate) fn request_deadline(&self) -> Duration {
         self.deadline
     }
 
@@ -384,7 +384,7 @@ impl Router {
         self.require_version(op.min_version())?;
         self.buggify_request(&op)?;
         buggify!(Routing, "request-late");
-        if self.piggyback.on_request_start() {
+        if self.next_request_waker.on_request_start() {
             self.env.yield_now().await;
         }
         let started_at = self.env.now();
@@ -399,7 +399,7 @@ impl Router {
         }
         result
             .map(|response| (response, retry_state.attempts))
-            .map_err(|error| error.after_attempts(retry_state.attempts))
+            .map_err(|error| error.with_earlier_attempts(retry_state.attempts))
     }
 
     async fn retry_loop(
@@ -565,7 +565,7 @@ impl Router {
         let timeout = if op.is_read() && !retry_state.may_hedge(op) { read_timeout } else { remaining };
         let is_local = retry_state.is_local;
         let mut request =
-            DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone(), is_local };
+            DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone(), is_local_read: is_local };
         matrixkv_core::shard::deduct_wait(&mut request.op, now.since(retry_state.started_at));
         let mut late_outcome = None;
         let retry_state = &*retry_state;
@@ -588,7 +588,7 @@ impl Router {
         if let Some(outcome) = late_outcome {
             return outcome;
         }
-        let is_in_doubt = matches!(response, Err(CallError::Lost) | Ok(Response::Data(DataReply::Unknown(_))));
+        let is_in_doubt = matches!(response, Err(CallError::NoResponse) | Ok(Response::Data(DataReply::Unknown(_))));
         let outcome = match response {
             Ok(Response::Data(reply)) => self.handle_reply(op, route.shard.id, peer, reply),
             Ok(_) => AttemptOutcome::RetryAfterBackoff(Error::unexpected_reply(op.name())),
@@ -602,7 +602,7 @@ impl Router {
                 }
                 AttemptOutcome::RetryAfterBackoff(unavailable(format!("{} cannot be reached", peer.store)))
             }
-            Err(CallError::Lost) => {
+            Err(CallError::NoResponse) => {
                 let no_response = self.on_no_response(route, peer.store);
                 if op.is_read() {
                     AttemptOutcome::RetryAfterBackoff(no_response)
@@ -652,7 +652,7 @@ impl Router {
                     | RefusalCause::IdempotencyKeyReused
                     | RefusalCause::Panicked
                     | RefusalCause::KeyIsBusy(_)
-                    | RefusalCause::Lost => AttemptOutcome::Failed(error()),
+                    | RefusalCause::ValueLost => AttemptOutcome::Failed(error()),
                     RefusalCause::NotLeader(_)
                     | RefusalCause::StaleEpoch(_)
                     | RefusalCause::NoSuchShard(_)
@@ -702,7 +702,7 @@ impl Router {
         let (now, mut state) = (self.env.now(), lock(&self.state));
         if peer.store == state.store {
             state.lagging_followers.retain(|_, until| *until > now);
-            state.lagging_followers.insert(shard, now + FOLLOWER_BYPASS_TIME);
+            state.lagging_followers.insert(shard, now + AVOID_FAILED_FOLLOWER_DURATION);
         }
     }
 
@@ -737,7 +737,7 @@ impl Router {
                 .shard
                 .peer_on(store)
                 .copied()
-                .or((retry_state.retry_count < FORMER_EXPORT_STORE_ATTEMPTS).then_some(former))
+                .or((retry_state.retry_count < FORMER_REPLICA_EXPORT_ATTEMPTS).then_some(former))
         });
         let usual = self.local_voter_for_read(&state, &route, op, now).or(route.leader);
         let peer =

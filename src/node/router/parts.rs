@@ -75,7 +75,7 @@ impl Router {
             let op = Op::Scan { range: requested.clone(), rows_max, bytes_max, detail, order, is_verifiable };
             let response = self.send_with_origin(origin, op).await?;
             let mut part = match response {
-                OpResult::Range(RangeReply::Part { rows, next, revision, ends_at_lock }) => {
+                OpResult::Range(RangeReply::ScanPageWithRevision { rows, next, revision, ends_at_lock }) => {
                     ScanPart { rows, next, revision, is_atomic: revision.is_some(), ends_at_lock }
                 }
                 OpResult::Rows { rows, next } => {
@@ -84,7 +84,7 @@ impl Router {
                     let is_atomic = next.is_none() || rows.len() > 1;
                     ScanPart { rows, next, revision, is_atomic, ends_at_lock: false }
                 }
-                OpResult::Range(RangeReply::Next(boundary))
+                OpResult::Range(RangeReply::ContinueAt(boundary))
                     if *requested.start < *boundary && requested.contains(&boundary) =>
                 {
                     probe!(Reads, "a reverse scan learns of a later shard");
@@ -111,8 +111,8 @@ impl Router {
             // detects a split.
             return Ok(self.list(&span.range, 0).await?.span == span);
         }
-        match self.send(RangeOp::Check(span).into()).await? {
-            OpResult::Range(RangeReply::Checked { is_unchanged }) => Ok(is_unchanged),
+        match self.send(RangeOp::CheckUnchanged(span).into()).await? {
+            OpResult::Range(RangeReply::ChangeCheckResult { is_unchanged }) => Ok(is_unchanged),
             _ => Err(Error::unexpected_reply("the check of a scan")),
         }
     }

@@ -11,14 +11,14 @@ use tokio::sync::Notify;
 /// Wakes a background writer when the node's next request starts, so that both share one disk sync. Only one task may
 /// wait at a time.
 #[derive(Default)]
-pub(crate) struct Piggyback {
+pub(crate) struct NextRequestNotifier {
     awaits_request: AtomicBool,
     request_started: Notify,
 }
 
-impl Piggyback {
+impl NextRequestNotifier {
     /// Resolves when the next request begins, or after `timeout`.
-    pub async fn wait(&self, env: &Platform, timeout: Duration) {
+    pub async fn wait_for_next_request(&self, env: &Platform, timeout: Duration) {
         // Create the listener before setting the flag, so that a request that sees the flag wakes this task.
         let request = self.request_started.notified();
         self.awaits_request.store(true, Ordering::Release);

@@ -186,7 +186,7 @@ impl Router {
 
     /// Pings up to [`PINGED_PEERS_MAX`] peers, and returns the lower median of their typical round-trip times. A high
     /// value means that this node is far from most of its peers.
-    pub(crate) fn measure_peers(&self) -> Duration {
+    pub(crate) fn measure_median_round_trip(&self) -> Duration {
         let own = self.store();
         let address_book = self.address_book();
         let ring = address_book.stores.range(own..).chain(address_book.stores.range(..own)).map(|(_, info)| info);

@@ -78,7 +78,7 @@ impl ProphetClient {
     }
 
     /// Increases the registration timeout if the call that started at `started_at` used up its whole `timeout`.
-    fn adapt_timeout(&self, started_at: Instant, timeout: Duration) {
+    fn grow_registration_timeout_if_expired(&self, started_at: Instant, timeout: Duration) {
         planted!(FixedRegistrationTimeout, return);
         if self.env.now().since(started_at) >= timeout {
             self.registration_timeout.lock().expect("lock poisoned").grow_past(timeout);
@@ -108,7 +108,7 @@ impl ProphetClient {
             let started_at = self.env.now();
             let timeout = self.timeout();
             let response = self.relay.call(&address, Forwarded::Prophet(request.clone()), timeout).await;
-            self.adapt_timeout(started_at, timeout);
+            self.grow_registration_timeout_if_expired(started_at, timeout);
             match response {
                 Ok(Response::Prophet(ProphetReply::NotLeader(leader))) => {
                     reason = format!("{address} does not lead Prophet");
@@ -138,11 +138,11 @@ impl ProphetClient {
                     }
                     reason = match error {
                         CallError::NotSent => format!("Prophet at {address} cannot be reached"),
-                        CallError::Lost => format!("Prophet at {address} does not answer"),
+                        CallError::NoResponse => format!("Prophet at {address} does not answer"),
                     };
                     reason
                         .extend(self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")));
-                    let is_unknown = request.changes_cluster() && matches!(error, CallError::Lost);
+                    let is_unknown = request.changes_cluster() && matches!(error, CallError::NoResponse);
                     planted!(RepeatUnknownCommand, let is_unknown = false);
                     if is_unknown {
                         probe!(Prophet, "an administrator's command gets no answer from Prophet");
@@ -199,7 +199,7 @@ let names = names.join(", ");
             let started_at = self.env.now();
             let timeout = self.timeout();
             let response = fetch_members(&self.env, url, timeout).await;
-            self.adapt_timeout(started_at, timeout);
+            self.grow_registration_timeout_if_expired(started_at, timeout);
             match response {
                 Ok(found) if found.members.is_empty() => reason = format!("{url} is not a member yet"),
                 Ok(found) if self.is_led_by_removed_or_lost_store(&found) => {

@@ -13,8 +13,8 @@ use crate::error::{Cause, Error, prophet_unavailable};
 pub struct KnownOperators {
     pub running: Vec<OperatorInfo>,
     pub recent: Vec<OperatorInfo>,
-    pub decisions: Vec<Decision>,
-    pub total: u64,
+    pub recent_store_decisions: Vec<Decision>,
+    pub started_count: u64,
 }
 
 impl Router {
@@ -65,13 +65,13 @@ impl Router {
     pub(crate) async fn operators(&self) -> Result<KnownOperators, Error> {
         let extract = |reply| {
             let ProphetReply::Operators { running, recent, decisions, total } = reply else { return None };
-            Some(KnownOperators { running, recent, decisions, total })
+            Some(KnownOperators { running, recent, recent_store_decisions: decisions, started_count: total })
         };
         self.call_prophet(ProphetRequest::Operators, extract).await
     }
 
     pub(crate) async fn explain(&self, shard: ShardId) -> Result<Vec<String>, Error> {
-        let extract = |reply| if let ProphetReply::Explained(reasons) = reply { Some(reasons) } else { None };
+        let extract = |reply| if let ProphetReply::ShardExplanation(reasons) = reply { Some(reasons) } else { None };
         self.call_prophet(ProphetRequest::Explain(shard), extract).await
     }
 }

@@ -68,7 +68,7 @@ impl Router {
         progress.may_have_deleted.store(true, Relaxed);
         match response {
             OpResult::Range(RangeReply::Done) => Ok(None),
-            OpResult::Range(RangeReply::Next(key)) => Ok(Some(key.into())),
+            OpResult::Range(RangeReply::ContinueAt(key)) => Ok(Some(key.into())),
             OpResult::Range(RangeReply::Locked(key)) => {
                 self.send(Op::delete(key.clone())).await?;
                 Ok(Some([&key[..], &[0]].concat()))
@@ -84,7 +84,7 @@ impl Router {
         // Update Prophet before the shards, because Prophet chooses the generation (the high part of key versions) of a
         // shard that is recovered from quorum loss. With its old value, it could move an already raised shard's
         // versions backwards.
-        self.send_prophet_command(ProphetRequest::RaiseGeneration(generation)).await?;
+        self.send_prophet_command(ProphetRequest::RaiseKeyVersionGeneration(generation)).await?;
         let shard_ranges = lock(&self.state).cache.split_at_boundaries(&KeyRange::all());
         let results = stream::iter(shard_ranges).map(|range| self.raise_generation_in(range, generation));
         results.buffer_unordered(CONCURRENT_SHARDS_MAX.get()).try_collect().await
@@ -97,7 +97,7 @@ impl Router {
         while range.contains(&key) {
             match self.send(RangeOp::RaiseGeneration { key, generation }.into()).await? {
                 OpResult::Range(RangeReply::Done) => break,
-                OpResult::Range(RangeReply::Next(next)) => key = next,
+                OpResult::Range(RangeReply::ContinueAt(next)) => key = next,
                 _ => return Err(Error::unexpected_reply("a new generation").may_have_happened()),
             }
         }
@@ -126,7 +126,7 @@ impl Router {
     /// that Prophet's information is stale.
     async fn check_merge_allowed(&self, key: &[u8]) -> Result<(), Error> {
         let (sees_no_boundary, reason) = match self.prophet.call(ProphetRequest::MayMerge(key.to_vec())).await {
-            Ok(ProphetReply::RefusedWithCause(ProphetRefusal::NoBoundary, reason)) => (true, reason),
+            Ok(ProphetReply::RefusedWithCause(ProphetRefusal::KeyIsNotShardBoundary, reason)) => (true, reason),
             Ok(ProphetReply::Refused(reason)) => (false, reason),
             reply => return expect_accepted(check_reply(reply?)?),
         };

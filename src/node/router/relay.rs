@@ -61,7 +61,7 @@ struct RelaySearch {
     /// The client address of the current relay, if one was found.
     via: Option<String>,
     /// The number of ping rounds in which the address was reachable through some relay.
-    successful_rounds: u32,
+    successful_ping_rounds: u32,
     last_failure: Instant,
 }
 
@@ -116,7 +116,7 @@ impl RelayClient {
         let forward = Forward { address: address.to_owned(), timeout: timeout - timeout / 8, request };
         match self.0.rpc.call_until(Channel::Client, via, Request::Forward(Box::new(forward)), cancel).await? {
             Response::NotForwarded => Err(CallError::NotSent),
-            Response::NoResponse => Err(CallError::Lost),
+            Response::NoResponse => Err(CallError::NoResponse),
             response => Ok(response),
         }
     }
@@ -142,11 +142,11 @@ impl RelayClient {
         searches.entry(address.to_owned()).or_default().last_failure = self.0.env.now();
         drop(searches);
         if is_new {
-            self.0.env.spawn("search a detour", self.clone().search(address.to_owned()));
+            self.0.env.spawn("search a detour", self.clone().search_for_relay(address.to_owned()));
         }
     }
 
-    async fn search(self, address: String) {
+    async fn search_for_relay(self, address: String) {
         let mut offset = self.0.env.rng().below(u16::MAX.into()) as usize;
         while self.ping_round(&address, offset).await {
             offset += RELAYS_PER_ROUND;
@@ -154,7 +154,7 @@ impl RelayClient {
         if self
             .searches()
             .remove(&address)
-            .is_some_and(|search| search.via.is_some() && search.successful_rounds >= RELAYED_ROUNDS_BEFORE_LOGGING)
+            .is_some_and(|search| search.via.is_some() && search.successful_ping_rounds >= RELAYED_ROUNDS_BEFORE_LOGGING)
         {
             log::info!(address, "address is directly reachable again; stopped relaying requests");
         }
@@ -218,8 +218,8 @@ impl RelayClient {
         let mut searches = self.searches();
         let search = searches.get_mut(address).expect("a relay search is removed only by its own task");
         let is_new = search.via.is_none() && via.is_some();
-        search.successful_rounds += u32::from(via.is_some());
-        if via.is_some() && search.successful_rounds == RELAYED_ROUNDS_BEFORE_LOGGING {
+        search.successful_ping_rounds += u32::from(via.is_some());
+        if via.is_some() && search.successful_ping_rounds == RELAYED_ROUNDS_BEFORE_LOGGING {
             log::warn!(address, via, "address is not directly reachable; relaying requests through another node");
         }
         search.via = via;

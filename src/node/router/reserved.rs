@@ -46,7 +46,7 @@ impl Router {
 
     /// Removes the etcd layer's range from the ascending `parts`, if that range is known to be reserved.
     pub(crate) fn without_reserved(&self, parts: Vec<KeyRange>) -> Vec<KeyRange> {
-        if overlaps_reserved(&parts) && self.is_known_reserved() {
+        if overlaps_reserved(&parts) && self.is_etcd_range_known_reserved() {
             return parts.iter().filter_map(part_before_reserved).collect();
         }
         parts
@@ -55,26 +55,26 @@ impl Router {
     /// Fails if the etcd layer's range is reserved. Call this for client requests that use keys in that range.
     pub(crate) async fn require_unreserved(&self) -> Result<(), Error> {
         let reason = "the keys that begin with 17 bytes 0xff are reserved for the API of etcd";
-        if self.is_reserved().await? { Err(Error::denied(reason)) } else { Ok(()) }
+        if self.is_etcd_range_reserved().await? { Err(Error::denied(reason)) } else { Ok(()) }
     }
 
     /// Returns whether this node has already learned that the etcd layer's range is reserved.
-    pub(crate) fn is_known_reserved(&self) -> bool {
+    pub(crate) fn is_etcd_range_known_reserved(&self) -> bool {
         lock(&self.state).is_etcd_range_reserved
     }
 
     /// Returns whether the etcd layer's range is reserved. Only a positive result is cached, so each call before then
     /// costs a read.
-    pub async fn is_reserved(&self) -> Result<bool, Error> {
-        if self.is_known_reserved() {
+    pub async fn is_etcd_range_reserved(&self) -> Result<bool, Error> {
+        if self.is_etcd_range_known_reserved() {
             return Ok(true);
         }
-        self.read_reservation().await
+        self.read_is_etcd_range_reserved().await
     }
 
     /// Reads from the stored rows whether the etcd layer's range is reserved, bypassing the cache. Rewrites the row
     /// that marks the reservation if a recovery has lost it.
-    pub(crate) async fn read_reservation(&self) -> Result<bool, Error> {
+    pub(crate) async fn read_is_etcd_range_reserved(&self) -> Result<bool, Error> {
         // Use a scan, because a get is rejected if `limits.key-bytes-max` is shorter than this key.
         let first = self.scan_rows(KeyRange::of_key(RESERVED), 1, 1).await?.rows;
         let mut is_reserved = first.first().is_some_and(|(_, value)| value == RESERVATION_VALUE);
@@ -83,7 +83,7 @@ impl Router {
             is_reserved = next.first().is_some_and(|(key, value)| {
                 self.keyspaces().is_some_and(|keyspaces| keyspaces.is_keyspace_row(key, value))
             });
-            if is_reserved || self.is_known_reserved() {
+            if is_reserved || self.is_etcd_range_known_reserved() {
                 // Restore the row that marks the range as reserved. Ignore a failure, because the next reader repeats
                 // this repair.
                 let _ = self.send(Op::set(Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION_VALUE))).await;
@@ -97,9 +97,9 @@ impl Router {
     /// delete is conditional on a version read before the reservation, so it cannot remove a row of the layer even if
     /// it is applied late.
     pub(crate) async fn delete_unless_reserved(&self, mut rest: KeyRange) -> Result<(), Error> {
-        while !self.is_known_reserved() {
+        while !self.is_etcd_range_known_reserved() {
             let page = self.list(&rest, DELETE_PAGE_ROWS).await?;
-            if !page.rows.is_empty() && self.is_reserved().await? {
+            if !page.rows.is_empty() && self.is_etcd_range_reserved().await? {
                 break;
             }
             for (key, found) in page.rows {

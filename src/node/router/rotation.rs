@@ -9,7 +9,7 @@ use matrixkv_base::types::{Instant, Peer, StoreId};
 const AVOID_DURATION: Duration = Duration::from_secs(30);
 /// Number of attempts per replica after which a request also tries avoided stores, which may be the only ones that know
 /// the route.
-const AVOID_ROUNDS_MAX: usize = 2;
+const UNRESPONSIVE_STORE_SKIP_ROUNDS: usize = 2;
 
 /// Round-robin choice of a replica. All requests share the counter, so that those with short deadlines do not all start
 /// at the same replica.
@@ -36,7 +36,7 @@ impl ReplicaRotation {
         self.avoided_until.retain(|_, until| *until > now);
         let healthy: Vec<_> =
             peers.iter().copied().filter(|peer| !self.avoided_until.contains_key(&peer.store)).collect();
-        let includes_avoided = healthy.is_empty() || attempts as usize >= AVOID_ROUNDS_MAX * peers.len();
+        let includes_avoided = healthy.is_empty() || attempts as usize >= UNRESPONSIVE_STORE_SKIP_ROUNDS * peers.len();
         let choice = if includes_avoided { peers } else { &healthy };
         choice.get(self.counter.checked_rem(choice.len())?).copied()
     }

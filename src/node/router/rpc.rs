@@ -26,7 +26,7 @@ pub enum CallError {
     /// The request never left this node, so it had no effect.
     NotSent,
     /// The request was sent but no response arrived, so it may have taken effect.
-    Lost,
+    NoResponse,
 }
 
 /// A call from this node to itself, which bypasses the network.
@@ -68,7 +68,7 @@ pub struct Rpc {
     own_address: String,
     local: mpsc::Sender<LocalCall>,
     /// Decides whether calls to Prophet also go to `local` instead of the network.
-    is_prophet_local: Arc<OnceLock<LocalCallCondition>>,
+    local_prophet_condition: Arc<OnceLock<LocalCallCondition>>,
     pending: Arc<Mutex<PendingCalls>>,
     next_call_id: Arc<AtomicU64>,
     /// The typical round-trip time to the most distant peer, in microseconds.
@@ -93,7 +93,7 @@ impl PendingCallGuard<'_> {
             probe!(Routing, "a request is withdrawn before it has left its node");
             return CallError::NotSent;
         }
-        CallError::Lost
+        CallError::NoResponse
     }
 }
 
@@ -109,18 +109,18 @@ impl Rpc {
         let pending = Arc::default();
         let next_call_id = Arc::new(AtomicU64::new(1));
         let (is_prophet_local, longest_round_trip) = Default::default();
-        Rpc { env, network, own_address, local, is_prophet_local, pending, next_call_id, longest_round_trip }
+        Rpc { env, network, own_address, local, local_prophet_condition: is_prophet_local, pending, next_call_id, longest_round_trip }
     }
 
     /// Routes calls for Prophet to this node's own member, bypassing the network, whenever `condition` returns true.
     pub(crate) fn call_prophet_locally_while(&self, condition: impl Fn() -> bool + Send + Sync + 'static) {
-        assert!(self.is_prophet_local.set(Box::new(condition)).is_ok(), "the condition is set once");
+        assert!(self.local_prophet_condition.set(Box::new(condition)).is_ok(), "the condition is set once");
     }
 
     fn is_local(&self, channel: Channel, address: &str) -> bool {
         match channel {
             Channel::Client => self.is_own(address),
-            Channel::Prophet => self.is_prophet_local.get().is_some_and(|condition| condition()),
+            Channel::Prophet => self.local_prophet_condition.get().is_some_and(|condition| condition()),
             _ => false,
         }
     }
@@ -146,7 +146,7 @@ impl Rpc {
         buggify!(Routing, "call-refused", return Err(CallError::NotSent));
         buggify!(Routing, "call-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
         let response = self.call_until(channel, address, request, async { self.env.sleep(timeout).await }).await;
-        buggify!(Routing, "call-answer-lost", return Err(CallError::Lost));
+        buggify!(Routing, "call-answer-lost", return Err(CallError::NoResponse));
         buggify!(Routing, "call-answer-late", response);
         response
     }
@@ -167,10 +167,10 @@ impl Rpc {
             self.local.try_send(LocalCall { request, reply }).map_err(|_| CallError::NotSent)?;
             return match select(receiver, cancel).await {
                 Either::Left((Ok(response), _)) => Ok(response),
-                _ => Err(CallError::Lost),
+                _ => Err(CallError::NoResponse),
             };
         }
-        let allowed = self.network.allowed();
+        let allowed = self.network.allow_list();
         // Check the final destination too, because a relay without an allow-list would forward to any address.
         let is_target_denied = matches!(&request, Request::Forward(forward) if !allowed.allows(&forward.address));
         if !allowed.allows(address) || is_target_denied {
@@ -200,7 +200,7 @@ impl Rpc {
     }
 
     /// Returns the addresses that this node cannot reach, each with the cause.
-    pub fn failures(&self) -> Vec<LinkFailure> {
+    pub fn link_failures(&self) -> Vec<LinkFailure> {
         self.network.failures()
     }
 
@@ -231,7 +231,7 @@ impl Rpc {
         for call in self.calls_to(channel, address) {
             let is_write = self.lock().calls.get(&call).is_some_and(|pending| pending.is_write);
             if !is_write || writes.may_contain(call) {
-                self.finish(call, Err(CallError::Lost));
+                self.finish(call, Err(CallError::NoResponse));
             }
         }
     }
@@ -310,7 +310,7 @@ mod tests {
             );
             rpc.on_send_failed(CallId(2));
         };
-        assert_eq!(join3(write(), write(), events).await, (Err(CallError::Lost), Err(CallError::NotSent), ()));
+        assert_eq!(join3(write(), write(), events).await, (Err(CallError::NoResponse), Err(CallError::NotSent), ()));
     }
 
     /// Responses must not be forgeable, because a response from Prophet or another store can make a node exit.

@@ -7,7 +7,7 @@ use matrixkv_base::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{Found, Op, RangeOp, RangeReply, ScanDetail, Span},
+    wire::{FoundValue, Op, RangeOp, RangeReply, ScanDetail, Span},
 };
 
 use super::{OpResult, PageRequest, RequestOrigin, RevisionRequirement, Router};
@@ -45,7 +45,7 @@ impl ScanPage {
 /// A page of rows with their versions.
 pub struct ListedPage {
     /// The keys in scan order, each with its value, version and remaining TTL.
-    pub rows: Vec<(Bytes, Found)>,
+    pub rows: Vec<(Bytes, FoundValue)>,
     /// The key range that the page covers, and the revision at which it was read.
     pub span: Span,
 }
@@ -118,7 +118,7 @@ impl Router {
                 range,
                 rows_max,
                 bytes_max: PAGE_BYTES_MAX,
-                detail: ScanDetail::Size,
+                detail: ScanDetail::StoredBytes,
                 order: Order::Ascending,
                 is_verifiable: false,
             };

@@ -77,7 +77,7 @@ impl RetryState {
 
     fn summary(&self, now: Instant) -> SlowAttempts {
         SlowAttempts {
-            queued: self.queue_time,
+            queue_time: self.queue_time,
             earlier_attempts: (self.retry_count, self.last_attempt_at.since(self.started_at)),
             retry_reason: self.last_error.as_ref().map(Error::to_string).unwrap_or_default(),
             last_attempt: (self.store, now.since(self.last_attempt_at).saturating_sub(self.queue_time)),

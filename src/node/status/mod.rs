@@ -65,7 +65,7 @@ pub struct OtherClusters {
     /// A message that lists those hosts.
     pub description: String,
     /// Whether those hosts are the majority of the list, in which case this node may be the one in the wrong cluster.
-    pub are_majority: bool,
+    pub has_majority_of_peers: bool,
 }
 
 /// Everything that a node knows about its own state.
@@ -84,7 +84,7 @@ pub struct NodeStatus {
     /// Notified when this node learns that some node of the cluster serves the etcd API.
     etcd_is_served: Notify,
     /// Number of ports that closed during an outage and have not reopened yet.
-    closed_ports: AtomicUsize,
+    ports_closed_by_outage: AtomicUsize,
     /// Whether a shard has responded to this node since the last check for an outage.
     has_recent_success: AtomicBool,
     /// Whether a request has failed since the last check for an outage.
@@ -109,7 +109,7 @@ impl NodeStatus {
             NodeState::Stopping
         } else if let Some(reason) = self.why_writes_refused() {
             NodeState::Starting(reason)
-        } else if self.is_isolated() || self.closed_ports.load(Relaxed) > 0 {
+        } else if self.is_isolated() || self.ports_closed_by_outage.load(Relaxed) > 0 {
             // A client that waits for a ready node must find all its ports open.
             NodeState::Isolated
         } else if self.is_disk_full.load(Relaxed) {
@@ -136,13 +136,13 @@ impl NodeStatus {
     }
 
     /// Locks and returns this node's state in a restore from volume snapshots.
-    pub fn restore(&self) -> MutexGuard<'_, NodeRestoreState> {
+    pub fn restore_state(&self) -> MutexGuard<'_, NodeRestoreState> {
         lock(&self.restore)
     }
 
     /// Returns why the node is waiting for a restore, if it is. A waiting node runs neither its store nor Prophet.
     pub fn why_waiting_for_restore(&self) -> Option<String> {
-        self.restore().wait.as_ref().map(RestoreWait::wait_reason)
+        self.restore_state().wait.as_ref().map(RestoreWait::wait_reason)
     }
 
     pub(crate) fn begin_shutdown(&self) {
@@ -163,7 +163,7 @@ impl NodeStatus {
 
     /// Makes [`Self::refuse_writes`] apply to reads too. A node without a peer list may have bootstrapped a second
     /// cluster after losing its data directory, and would then report every key as missing.
-    pub fn refuse_reads_too(&self, start: Instant) {
+    pub fn extend_write_refusal_to_reads(&self, start: Instant) {
         self.refuses_reads_since.get_or_init(|| start);
     }
 
@@ -214,8 +214,8 @@ impl NodeStatus {
 
     /// Counts a port as closed until the returned guard is dropped.
     pub fn close_port(&self) -> impl Drop {
-        self.closed_ports.fetch_add(1, Relaxed);
-        std::mem::DropGuard::new(&self.closed_ports, |closed_ports| {
+        self.ports_closed_by_outage.fetch_add(1, Relaxed);
+        std::mem::DropGuard::new(&self.ports_closed_by_outage, |closed_ports| {
             closed_ports.fetch_sub(1, Relaxed);
         })
     }
@@ -235,12 +235,12 @@ impl NodeStatus {
     }
 
     /// Returns whether a shard has responded since the last call, and resets the flag.
-    pub fn take_success(&self) -> bool {
+    pub fn take_has_recent_success(&self) -> bool {
         self.has_recent_success.swap(false, Relaxed)
     }
 
     /// Returns whether a request has failed since the last call, and resets the flag.
-    pub fn take_failure(&self) -> bool {
+    pub fn take_request_failure_flag(&self) -> bool {
         self.has_recent_failure.swap(false, Relaxed)
     }
 
@@ -264,7 +264,7 @@ impl NodeStatus {
     /// Returns the `/ready` check that reports peers from other clusters, if there are any. Clients of one service
     /// would get inconsistent responses from them.
     pub fn check_peers(&self) -> Option<ReadinessCheck> {
-        let OtherClusters { description, are_majority } = self.other_clusters()?;
+        let OtherClusters { description, has_majority_of_peers: are_majority } = self.other_clusters()?;
         Some(ReadinessCheck {
             name: "peers",
             is_required: are_majority,

@@ -42,14 +42,14 @@ pub struct RejoinTracker {
     state: Mutex<RejoinStatus>,
     evaluated: Notify,
     evaluation_requested: Notify,
-    is_out_of_service: AtomicBool,
+    fails_basic_readiness: AtomicBool,
 }
 
 impl RejoinTracker {
     /// Returns the check that `/ready?strict=true` adds, or `None` unless the node `is_ready` according to the other
     /// checks.
     pub async fn check(&self, env: &Platform, is_ready: bool) -> Option<ReadinessCheck> {
-        self.is_out_of_service.store(!is_ready, Relaxed);
+        self.fails_basic_readiness.store(!is_ready, Relaxed);
         if !is_ready {
             return None;
         }
@@ -70,7 +70,7 @@ impl RejoinTracker {
     /// Returns whether the last strict readiness request found this node failing the basic checks. Another node may
     /// then have to report ready in its place.
     pub fn is_out_of_service(&self) -> bool {
-        self.is_out_of_service.load(Relaxed)
+        self.fails_basic_readiness.load(Relaxed)
     }
 
     /// Waits until a readiness request needs another evaluation.

@@ -16,7 +16,7 @@ pub struct UpgradeHold(Mutex<UpgradeHoldState>);
 
 #[derive(Default)]
 struct UpgradeHoldState {
-    build: ClusterVersion,
+    build_version: ClusterVersion,
     phase: UpgradeHoldPhase,
 }
 
@@ -37,14 +37,14 @@ impl UpgradeHold {
     pub fn begin(&self, build: ClusterVersion, holds: bool) {
         planted!(IgnoreHoldUpgrade, let holds = false);
         *lock(&self.0) = UpgradeHoldState {
-            build,
+            build_version: build,
             phase: if holds { UpgradeHoldPhase::Holding } else { UpgradeHoldPhase::NotHolding },
         };
     }
 
     /// Returns the newest cluster version that this node supports.
-    pub fn build(&self) -> ClusterVersion {
-        lock(&self.0).build
+    pub fn newest_supported_version(&self) -> ClusterVersion {
+        lock(&self.0).build_version
     }
 
     /// Finishes the upgrade at an administrator's request. The node's heartbeats then ask all others to stop holding
@@ -61,7 +61,7 @@ impl UpgradeHold {
     /// Adjusts this node's heartbeat `info` so that it holds back the cluster version, or asks the other nodes to let
     /// it rise. `version` is the current cluster version.
     pub fn adjust_heartbeat(&self, info: &mut StoreInfo, version: ClusterVersion) {
-        let UpgradeHoldState { build, phase } = *lock(&self.0);
+        let UpgradeHoldState { build_version: build, phase } = *lock(&self.0);
         // A data directory that was already upgraded cannot be downgraded, so report at least its version.
         let kept = version.max(info.data_dir_version);
         match phase {
@@ -78,7 +78,7 @@ impl UpgradeHold {
     /// upgrade.
     pub fn on_heartbeat_response(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.0);
-        let finishes = |store: &StoreInfo| store.upgrade_target == Some(state.build);
+        let finishes = |store: &StoreInfo| store.upgrade_target == Some(state.build_version);
         if state.phase == UpgradeHoldPhase::Holding
             && stores.iter().any(|store| !store.state.is_gone() && finishes(store))
         {

@@ -36,7 +36,7 @@ pub(super) async fn save_addresses_for_orders(
 ) -> Result<Vec<OperatorCommand>, NodeError> {
     planted!(SaveAddressesLate, return Ok(orders));
     let is_ready = |order: &OperatorCommand| match order.step {
-        ShardStep::Put(peer) => context.saved_address_book.address_book().stores.contains_key(&peer.store),
+        ShardStep::PutPeer(peer) => context.saved_address_book.address_book().stores.contains_key(&peer.store),
         _ => true,
     };
     if orders.iter().all(is_ready) {
@@ -57,7 +57,7 @@ pub(super) async fn save_addresses_for_orders(
 pub(crate) fn request_if_unknown(context: &Context, sender: Identity, via: &ReplyPath) {
     let address_book = context.address_book();
     let is_known = address_book.stores.get(&sender.store).is_some_and(|known| {
-        known.incarnation >= sender.incarnation && context.network.allowed().allows(&known.raft_address)
+        known.incarnation >= sender.incarnation && context.network.allow_list().allows(&known.raft_address)
     });
     drop(address_book);
     planted!(NeverRequestAddresses, return);
@@ -68,7 +68,7 @@ pub(crate) fn request_if_unknown(context: &Context, sender: Identity, via: &Repl
 
 /// Responds with the addresses of this node's store, once Prophet has accepted them. Addresses that only this node
 /// claims could belong to a stale copy of its data directory.
-pub(crate) fn send_own(context: &Context, via: &ReplyPath) {
+pub(crate) fn send_own_addresses(context: &Context, via: &ReplyPath) {
     let own = context.address_book().stores.get(&context.identity.get().store).cloned();
     if let Some(own) = own {
         context.network.reply(via, Body::Addresses(Box::new(own)));

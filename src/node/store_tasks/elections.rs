@@ -14,7 +14,7 @@ pub(super) struct LeaderChanges {
     /// The last known leader of each shard that has a replica on this node.
     leaders: BTreeMap<ShardId, StoreId>,
     /// The number of shards that each store has taken over from another one.
-    takeovers: BTreeMap<StoreId, u64>,
+    leaderships_gained: BTreeMap<StoreId, u64>,
 }
 
 impl LeaderChanges {
@@ -28,7 +28,7 @@ impl LeaderChanges {
             let Some(leader) = route.leader else { continue };
             let last = self.leaders.insert(route.shard.id, leader.store);
             if last.is_some_and(|last| last != leader.store) {
-                *self.takeovers.entry(leader.store).or_default() += 1;
+                *self.leaderships_gained.entry(leader.store).or_default() += 1;
             }
         }
     }
@@ -36,7 +36,7 @@ impl LeaderChanges {
     /// Returns a summary of how many shards each store has taken over, and resets the counts. Returns `None` if no
     /// leader has changed since the last call.
     pub fn take_summary(&mut self, address_book: &AddressBook) -> Option<String> {
-        let won = std::mem::take(&mut self.takeovers).into_iter();
+        let won = std::mem::take(&mut self.leaderships_gained).into_iter();
         let won: Vec<_> = won.map(|(store, shards)| format!("{shards} on {}", address_book.name_of(store))).collect();
         (!won.is_empty()).then(|| won.join(", "))
     }

@@ -34,14 +34,14 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval at which free disk space is measured.
 const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the address book is persisted if it has changed.
-const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
+const ADDRESS_BOOK_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A query from the store to Prophet, other than a heartbeat.
 #[derive(Debug)]
 pub(super) enum ProphetQuery {
     Membership(Vec<MembershipQuery>),
     SplitIds { shard: ShardId, replicas: u32 },
-    Boundaries(Box<Activity>),
+    SplitsAndMerges(Box<Activity>),
 }
 
 /// The store's client for Prophet: registers the store, and sends its heartbeats and queries.
@@ -144,7 +144,7 @@ impl HeartbeatClient {
     /// Returns the [`StoreInfo`] of this store before it has any statistics.
     pub fn initial_store_info(&self, store: StoreId, data_dir_version: ClusterVersion) -> StoreInfo {
         let heartbeat = self.context.config.replication.store_heartbeat_duration;
-        self.store_info(store, data_dir_version, &StoreStats { heartbeat, ..StoreStats::default() })
+        self.store_info(store, data_dir_version, &StoreStats { heartbeat_interval: heartbeat, ..StoreStats::default() })
     }
 
     fn store_info(&self, store: StoreId, data_dir_version: ClusterVersion, stats: &StoreStats) -> StoreInfo {
@@ -164,7 +164,7 @@ impl HeartbeatClient {
             available: stats.available,
             shard_count: stats.shard_count,
             leader_count: stats.leader_count,
-            heartbeat_ms: stats.heartbeat.as_millis() as u64,
+            heartbeat_ms: stats.heartbeat_interval.as_millis() as u64,
             ..StoreInfo::default()
         };
         self.context.status().set_disk_full(info.capacity > 0 && info.available == 0);
@@ -189,7 +189,7 @@ impl HeartbeatClient {
             self.report_pending_calls();
             let data_dir_version = self.data_dir.lock().await.record.version;
             let info = self.store_info(self.context.identity.get().store, data_dir_version, &stats);
-            let StoreStats { quarantined, leaderless, orphaned_ranges, without_data, .. } = stats;
+            let StoreStats { quarantined, leaderless, orphaned_ranges, queried_shards_without_data: without_data, .. } = stats;
             let heartbeat = StoreHeartbeat { info, quarantined, leaderless, missing_shards: without_data };
             buggify!(Prophet, "store-heartbeat-late");
             let response =
@@ -207,24 +207,24 @@ impl HeartbeatClient {
                     }
                 }
             }
-            if let Ok(ProphetReply::StoreWithServedKeys(_, served)) = &response {
-                self.store.send(store::Input::OrphansServed(served.clone()));
+            if let Ok(ProphetReply::StoreWithServedOrphans(_, served)) = &response {
+                self.store.send(store::Input::OrphanedKeysServed(served.clone()));
             }
             match response {
-                Ok(ProphetReply::Store(mut orders) | ProphetReply::StoreWithServedKeys(mut orders, _)) => {
+                Ok(ProphetReply::StoreHeartbeat(mut orders) | ProphetReply::StoreWithServedOrphans(mut orders, _)) => {
                     self.context.router.record_prophet_contact();
-                    self.users.confirm_settings(&mut orders).await?;
+                    self.users.substitute_confirmed_settings(&mut orders).await?;
                     self.warn_overridden_settings(&orders.settings, &mut warned);
                     self.context.address_book().apply_heartbeat_response(&orders);
                     self.context.update_old_build_lockout();
                     buggify!(Upgrades, "cluster-version-late");
                     self.save_version(orders.version).await?;
                     self.context.router.record_peer_liveness(&orders.stores);
-                    if orders.stores.iter().any(|store| matches!(store.etcd_port, EtcdPort::At(_))) {
+                    if orders.stores.iter().any(|store| matches!(store.etcd_port, EtcdPort::ServedAt(_))) {
                         self.context.status().record_etcd_is_served();
                     }
                     self.context.status().upgrade.on_heartbeat_response(&orders.stores);
-                    self.raise_data_dir_version(orders.data_dir_version).await?;
+                    self.raise_data_dir_version(orders.target_data_dir_version).await?;
                     self.store.send(store::Input::StoreHeartbeatResponse(orders));
                 }
                 Ok(ProphetReply::Refused(reason)) => return Err(NodeError::rejected_by_prophet(None, &reason)),
@@ -267,7 +267,7 @@ impl HeartbeatClient {
 
     /// Logs one warning for each setting in this node's configuration that the cluster's settings override.
     fn warn_overridden_settings(&self, settings: &ClusterSettings, warned: &mut BTreeSet<&'static str>) {
-        for warning in self.context.config.overruled(settings) {
+        for warning in self.context.config.overruled_settings(settings) {
             if warned.insert(warning.key) {
                 log::warn!("{warning}");
             }
@@ -327,9 +327,9 @@ impl HeartbeatClient {
                         self.store.send(store::Input::RemovedByProphet(removal));
                     }
                 }
-                ProphetQuery::Boundaries(activity) => {
+                ProphetQuery::SplitsAndMerges(activity) => {
                     let response = self.context.router.prophet().call(ProphetRequest::Activity(activity)).await;
-                    let Ok(ProphetReply::Boundaries(orders)) = response else { continue };
+                    let Ok(ProphetReply::SplitsAndMerges(orders)) = response else { continue };
                     buggify!(SplitsAndMerges, "boundary-orders-late");
                     self.store.send(store::Input::BoundaryOrders(orders));
                 }
@@ -387,7 +387,7 @@ impl HeartbeatClient {
             let written = self.context.saved_address_book.address_book().clone();
             self.report_saved_versions(&written);
             fingerprint.save(&self.context).await?;
-            self.context.env.sleep(HOUSEKEEPING_INTERVAL).await;
+            self.context.env.sleep(ADDRESS_BOOK_SAVE_INTERVAL).await;
             buggify!(Fencing, "address-book-save-late");
         }
     }

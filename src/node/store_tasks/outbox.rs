@@ -71,7 +71,7 @@ impl Outbox {
                 }
                 send => {
                     // Send the pending batch first, so that the messages to a store stay in order.
-                    if let Send::Raft { to, .. } | Send::Confirm { to, .. } | Send::Removed { to, .. } = send {
+                    if let Send::Raft { to, .. } | Send::LeadershipConfirmations { to, .. } | Send::ReplicaRemovedNotice { to, .. } = send {
                         self.send_raft_batch(to, batches.remove(&to).unwrap_or_default());
                     }
                     self.send(send);
@@ -105,9 +105,9 @@ impl Outbox {
             // again.
             Send::StoreHeartbeat(stats) => {
                 let StoreStats { shard_count, leader_count, capacity, available, .. } = stats;
-                self.context.metrics.replicas(shard_count, leader_count, stats.quarantined.len() as u64);
+                self.context.metrics.set_replica_counts(shard_count, leader_count, stats.quarantined.len() as u64);
                 self.context.metrics.set_disk_usage(capacity, available);
-                self.context.metrics.stored_bytes(stats.stored_bytes);
+                self.context.metrics.set_stored_bytes(stats.stored_bytes);
                 let _ = self.stats_sender.try_send(stats);
                 self.log_elections();
             }
@@ -116,19 +116,19 @@ impl Outbox {
             Send::RequestSplitIds { shard, replicas } => {
                 drop(self.queries.try_send(ProphetQuery::SplitIds { shard, replicas }))
             }
-            Send::Removed { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
+            Send::ReplicaRemovedNotice { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
             Send::Alive { to, without: excluded_shards, wall_clock } => {
                 let body = match wall_clock {
-                    Some(unix_millis) => Body::AliveAt { excluded_shards, unix_millis },
-                    None => Body::Alive { excluded_shards },
+                    Some(unix_millis) => Body::AliveWithWallClock { excluded_shards, unix_millis },
+                    None => Body::StoreAlive { excluded_shards },
                 };
                 self.send_to_store(Channel::Raft, to, body);
             }
-            Send::Fullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::Fullness(fullness)),
-            Send::Confirm { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
+            Send::DiskFullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::Fullness(fullness)),
+            Send::LeadershipConfirmations { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
             Send::Read(job) => self.readers.begin(job),
             Send::Scan(scan) => self.scans.begin(scan),
-            Send::Overdue(overdue) => transactions::resolve_overdue_txn(&self.context, &self.transactions, *overdue),
+            Send::OverdueLocks(overdue) => transactions::resolve_overdue_txn(&self.context, &self.transactions, *overdue),
             Send::ConsistentSnapshot { ticket, reply } => {
                 self.store.respond(ticket.0, Response::ConsistentSnapshot(reply));
             }
@@ -136,7 +136,7 @@ impl Outbox {
                 self.store.respond(ticket.0, Response::Polled(polled));
             }
             Send::DiskResponse { ticket, reply } => self.disk_requests.respond(ticket.0, reply),
-            Send::Activity(activity) => drop(self.queries.try_send(ProphetQuery::Boundaries(activity))),
+            Send::LoadReport(activity) => drop(self.queries.try_send(ProphetQuery::SplitsAndMerges(activity))),
             Send::Absorb { shard, start, right, is_status_check } => {
                 ranges::spawn_merge(&self.context, &self.store, shard, &start, *right, is_status_check)
             }

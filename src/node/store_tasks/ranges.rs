@@ -38,7 +38,7 @@ pub(super) fn spawn_merge(
             let mut op = RangeOp::Absorb { via, right: right.clone(), confirm_only }.into();
             deduct_wait(&mut op, task_context.env.now().since(started_at));
             match task_context.router.send(op).await {
-                Ok(OpResult::Range(RangeReply::Next(further))) => via = further,
+                Ok(OpResult::Range(RangeReply::ContinueAt(further))) => via = further,
                 Ok(OpResult::Range(response)) => break Some(response),
                 Ok(_) | Err(_) => break None,
             }

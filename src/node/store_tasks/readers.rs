@@ -71,7 +71,7 @@ impl ReaderPool {
             let queue = job.queue;
             let _permit = pool.queue_permits(queue).acquire().await;
             match queue {
-                ReadQueue::Requests | ReadQueue::Entries => buggify!(Overload, "cold-read-late"),
+                ReadQueue::Requests | ReadQueue::CommittedEntries => buggify!(Overload, "cold-read-late"),
                 ReadQueue::Bulk => buggify!(Snapshots, "snapshot-read-late"),
             }
             let began = env.now();
@@ -99,7 +99,7 @@ impl ReaderPool {
     fn queue_permits(&self, queue: ReadQueue) -> &Semaphore {
         match queue {
             ReadQueue::Requests => &self.request_permits,
-            ReadQueue::Entries => &self.entry_permits,
+            ReadQueue::CommittedEntries => &self.entry_permits,
             ReadQueue::Bulk => &self.bulk_permits,
         }
     }

@@ -26,7 +26,7 @@ use crate::{
 
 /// The maximum number of concurrent scans. The actual limit is lower if `limits.memory-max` has no room for that many
 /// result pages.
-const RUNNING_MAX: u64 = 8;
+const CONCURRENT_SCANS_MAX: u64 = 8;
 
 /// Runs long scans outside the driver, and limits how many are running or queued.
 #[derive(Clone)]
@@ -53,7 +53,7 @@ impl ScanRunner {
     ) -> Self {
         let pages = context.config.limits.cycle_response_bytes_max() / DetachedScan::bytes_max();
         // One worker stays free for the driver and for short requests.
-        let running = (pages.min(RUNNING_MAX) as usize).min(context.env.workers() - 1);
+        let running = (pages.min(CONCURRENT_SCANS_MAX) as usize).min(context.env.workers() - 1);
         let running_permits = semaphore("running scans", running.max(1));
         let pending_permits = semaphore("waiting scans", waiting_max.min(Semaphore::MAX_PERMITS));
         ScanRunner {
@@ -100,7 +100,7 @@ impl ScanRunner {
             return self.refuse(ticket, Refusal::deadline_exceeded());
         }
         let mut page = self.read_cached(&scan).await;
-        if let ScanResult::Cold = page {
+        if let ScanResult::NotCached = page {
             probe!(Reads, "a scan beside the turns waits until its cold rows are read");
             drop(running);
             let prefetch = move || {
@@ -114,7 +114,7 @@ impl ScanRunner {
             running = self.running_permits.acquire().await;
             page = self.read_cached(&scan).await;
         }
-        if let ScanResult::Cold = page {
+        if let ScanResult::NotCached = page {
             // The caches are too small for this page, so do a blocking read on a reader thread.
             let read = readers.run_scan_read(until, move || (scan.read(BlockingMode::Blocking), scan)).await;
             let Some(read) = read else { return self.refuse(ticket, Refusal::deadline_exceeded()) };
@@ -128,7 +128,7 @@ impl ScanRunner {
         }
         let ScanResult::Page(page) = page else {
             request.timeout = until.since(context.env.now());
-            if !store.send(Input::Rescan(ticket, Box::new(request))) {
+            if !store.send(Input::RetryDetachedScan(ticket, Box::new(request))) {
                 self.refuse(ticket, Refusal::inbox_full());
             }
             return;

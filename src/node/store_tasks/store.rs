@@ -58,15 +58,15 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     let (cluster, id) = client.register().await?;
     let incarnation = context.identity.get().incarnation;
     let mut config = StoreConfig::new(&context.config, last_settings(&context));
-    if let Some(plan) = &context.status().restore().record.plan {
+    if let Some(plan) = &context.status().restore_state().record.plan {
         config.min_unfenced_replica = ReplicaId(plan.first_id());
     }
     let readers = ReaderPool::new(context.clone(), mailbox.clone(), disk_state.clone());
     let scans =
         ScanRunner::new(context.clone(), mailbox.clone(), disk_state.clone(), readers.clone(), config.requests_max);
     let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
-    if let Some(marker) = corruption_marker.filter(CorruptionMarker::needs_witnesses) {
-        store.avoid_corrupt_pages(marker.shards(), marker.witness_radius());
+    if let Some(marker) = corruption_marker.filter(CorruptionMarker::must_stop_applying_entries) {
+        store.stop_applying_corrupt_shards(marker.shards(), marker.neighbour_witness_count());
     } else {
         // Use reader threads only if no replica has become a witness, which stops applying entries to avoid a corrupt
         // page. A prefetch also reads neighbouring shards' rows, so it could hit that page.
@@ -133,7 +133,7 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
         polled
     })
     .await?;
-    store.fork().map_or(Ok(()), |fork| Err(fencing_errors::forked_log_error(&context.config, fork)))
+    store.log_divergence().map_or(Ok(()), |fork| Err(fencing_errors::forked_log_error(&context.config, fork)))
 }
 
 /// Returns the last known cluster settings. If there are none, returns the configured ones with splits disabled.
@@ -152,7 +152,7 @@ impl DrivenMachine for Store {
     }
 
     fn has_stopped(&self) -> bool {
-        self.fork().is_some()
+        self.log_divergence().is_some()
     }
 
     /// Reports the free disk space after every commit, because a single commit may use up most of it.
@@ -198,10 +198,10 @@ impl DrivenMachine for Store {
     }
 
     fn pause_copying(&mut self, is_paused: bool) -> bool {
-        Store::pause_copying(self, is_paused)
+        Store::set_background_io_paused(self, is_paused)
     }
 
-    fn is_copying_under_load(&self) -> bool {
+    fn has_background_work_under_load(&self) -> bool {
         Store::is_copying_under_load(self)
     }
 
@@ -217,8 +217,8 @@ impl DrivenMachine for Store {
         Some(Store::live_bytes(self))
     }
 
-    fn set_slack(&mut self, bytes: u64, flush_bytes: u64) {
+    fn report_reclaimable_space(&mut self, bytes: u64, flush_bytes: u64) {
         self.set_flush_bytes(flush_bytes);
-        Store::set_slack(self, bytes);
+        Store::set_reusable_bytes(self, bytes);
     }
 }

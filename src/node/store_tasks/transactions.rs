@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use matrixkv_base::wire::{ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, Response};
-use matrixkv_core::store::{Input, Overdue, Ticket};
+use matrixkv_core::store::{Input, OverdueTxnKeys, Ticket};
 
 use crate::{
     context::Context,
@@ -16,7 +16,7 @@ use crate::{
 pub(super) fn resolve_overdue_txn(
     context: &Context,
     transactions: &Arc<Transactions>,
-    Overdue { lock, owner, keys }: Overdue,
+    OverdueTxnKeys { lock, owner, keys }: OverdueTxnKeys,
 ) {
     let transactions = transactions.clone();
     let metrics = context.metrics.clone();
@@ -36,7 +36,7 @@ pub(crate) fn step_consistent_snapshot(
     snapshot: ConsistentSnapshotId,
     mut step: ConsistentSnapshotStep,
 ) {
-    if let ConsistentSnapshotStep::Pause(length, _) | ConsistentSnapshotStep::PauseShared(length) = &mut step {
+    if let ConsistentSnapshotStep::Pause(length, _) | ConsistentSnapshotStep::PauseForSharedSnapshot(length) = &mut step {
         *length = context.config.limits.longest_write_pause().min(*length);
         let half = *length / 2;
         let env = context.env.clone();

@@ -19,7 +19,7 @@ use matrixkv_base::{
     log, planted,
     probe::probe,
     types::{TraceEvent, User},
-    wire::{Policy, ProphetReply, ProphetRequest, StoreHeartbeatResponse},
+    wire::{ClusterPolicy, ProphetReply, ProphetRequest, StoreHeartbeatResponse},
 };
 use matrixkv_env::within;
 use tokio::sync::Mutex as AsyncMutex;
@@ -29,7 +29,7 @@ use crate::{NodeError, access::AccessControl, context::Context, data::data_dir::
 /// The interval at which Prophet is polled for changes to the users and settings.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The polling interval while the node serves no clients because the first administrator does not exist yet.
-const FIRST_ADMIN_INTERVAL: Duration = Duration::from_millis(100);
+const FIRST_ADMIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const UNTRUSTED_NETWORK_WARNING: &str = "the cluster has users and several nodes, but neither TLS nor security.trusted-networks, so it \
     refuses new nodes and new data directories. Before you add a node or replace a disk, start all nodes with --secret, \
@@ -40,10 +40,10 @@ pub(crate) struct PolicySync {
     context: Arc<Context>,
     access: Arc<AccessControl>,
     /// The policy (users and settings) that Prophet sent last.
-    policy: Mutex<Option<Policy>>,
+    policy: Mutex<Option<ClusterPolicy>>,
     /// The stamp (version number) of the policy whose users currently authorize requests. It catches up with the stamp
     /// of `policy` once that policy is durable.
-    stamp_in_use: AtomicU64,
+    enforced_policy_version: AtomicU64,
     /// Held from the start of a policy fetch until the result is in effect, so that older users never overwrite newer
     /// ones.
     fetch_lock: AsyncMutex<()>,
@@ -51,13 +51,13 @@ pub(crate) struct PolicySync {
 
 impl PolicySync {
     /// Starts from `policy`, the policy that is stored in the data directory.
-    pub fn new(context: Arc<Context>, access: Arc<AccessControl>, policy: Option<Policy>) -> Arc<Self> {
+    pub fn new(context: Arc<Context>, access: Arc<AccessControl>, policy: Option<ClusterPolicy>) -> Arc<Self> {
         let stamp_in_use = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.stamp));
         Arc::new(PolicySync {
             context,
             access,
             policy: Mutex::new(policy),
-            stamp_in_use,
+            enforced_policy_version: stamp_in_use,
             fetch_lock: AsyncMutex::new(()),
         })
     }
@@ -65,7 +65,7 @@ impl PolicySync {
     /// Returns whether the users and settings with the version number `stamp`, or later ones, are in effect on this
     /// node. If not, triggers an immediate fetch from Prophet.
     pub fn knows_policy(&self, stamp: u64) -> bool {
-        let knows = self.stamp_in_use.load(Ordering::Acquire) >= stamp;
+        let knows = self.enforced_policy_version.load(Ordering::Acquire) >= stamp;
         if !knows {
             self.access.users_stale.notify_one();
         }
@@ -73,7 +73,7 @@ impl PolicySync {
     }
 
     /// Returns the cluster's policy (users and settings), if this node has received one.
-    pub fn policy(&self) -> Option<Policy> {
+    pub fn policy(&self) -> Option<ClusterPolicy> {
         self.policy.lock().expect("lock poisoned").clone()
     }
 
@@ -82,7 +82,7 @@ impl PolicySync {
         loop {
             self.refresh().await?;
             self.report_untrusted_network();
-            let interval = if self.access.missing_admin().is_some() { FIRST_ADMIN_INTERVAL } else { POLL_INTERVAL };
+            let interval = if self.access.missing_admin_reason().is_some() { FIRST_ADMIN_POLL_INTERVAL } else { POLL_INTERVAL };
             within(&self.context.env, interval, self.access.users_stale.notified()).await;
         }
     }
@@ -98,7 +98,7 @@ impl PolicySync {
     /// Replaces the cluster settings in a heartbeat response (`orders`) with those of this node's policy, which
     /// Prophet's leader confirmed with a quorum. A heartbeat response may come from a deposed leader, so different
     /// settings in it only trigger a fetch of the policy.
-    pub async fn confirm_settings(&self, orders: &mut StoreHeartbeatResponse) -> Result<(), NodeError> {
+    pub async fn substitute_confirmed_settings(&self, orders: &mut StoreHeartbeatResponse) -> Result<(), NodeError> {
         if self.policy().is_none_or(|policy| policy.settings != *orders.settings) {
             self.refresh().await?;
         }
@@ -139,12 +139,12 @@ impl PolicySync {
             self.context.env.observe(&TraceEvent::UsersApplied { hash });
             self.access.set_users(users);
         }
-        self.stamp_in_use.store(self.policy().map_or(0, |policy| policy.stamp), Ordering::Release);
+        self.enforced_policy_version.store(self.policy().map_or(0, |policy| policy.stamp), Ordering::Release);
         Ok(true)
     }
 
     /// Persists `policy`, and returns its users.
-    async fn persist_policy(&self, policy: Policy) -> Result<Vec<User>, NodeError> {
+    async fn persist_policy(&self, policy: ClusterPolicy) -> Result<Vec<User>, NodeError> {
         invariant!(
             self.policy().is_none_or(|known| known.stamp <= policy.stamp),
             "users and settings reverted to an older version"

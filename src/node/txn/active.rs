@@ -31,14 +31,14 @@ impl ActiveAttempts {
         index: usize,
         primary_bytes_max: usize,
     ) -> LockOwner {
-        let owner = self.issue(store, keys, index, primary_bytes_max);
+        let owner = self.issue_lock_owner(store, keys, index, primary_bytes_max);
         assert!(self.in_progress.insert(owner.id.number), "attempt number issued twice");
         owner
     }
 
     /// Issues a transaction id and a key for its primary lock. That key sorts directly after `keys[index]`, and differs
     /// from all of `keys`.
-    pub fn issue<T>(
+    pub fn issue_lock_owner<T>(
         &mut self,
         store: StoreId,
         keys: &[(Bytes, T)],

@@ -61,7 +61,7 @@ impl Drop for TxnAttempt {
         let keys = self.keys.drain(..).filter_map(|(key, may_be_locked)| may_be_locked.then_some(key)).collect();
         planted!(UnlockOnUnknownCommit, self.may_have_committed = false);
         self.submit_cleanup(if self.may_have_committed {
-            AttemptCleanup::Resolve(keys)
+            AttemptCleanup::ResolveUnknownOutcome(keys)
         } else {
             AttemptCleanup::Release(keys)
         });
@@ -157,7 +157,7 @@ impl Transactions {
     /// from committing later.
     async fn query_outcome(&self, owner: &LockOwner, revision: u64, deadline: Instant) -> CommitOutcome {
         buggify!(Transactions, "txn-inquiry-late");
-        match self.router.send_txn_op(TxnOp::Inquire(owner.clone(), revision), deadline).await {
+        match self.router.send_txn_op(TxnOp::QueryOutcomeOrAbort(owner.clone(), revision), deadline).await {
             Ok((TxnReply::Outcome(Some(true)), _)) => CommitOutcome::Committed,
             Ok((TxnReply::Outcome(Some(false)), _)) => CommitOutcome::Aborted,
             _ => CommitOutcome::Unknown,
@@ -167,7 +167,7 @@ impl Transactions {
     /// Sends a conditional write of `key`, which was read at `revision`, as one command without taking locks first. The
     /// outcome is `Aborted` if the condition fails or the key is locked. Unlike a plain write, a swap has a transaction
     /// id, by which the next leader can look up its outcome.
-    pub(super) async fn send_swap(
+    pub(super) async fn send_compare_and_swap(
         &self,
         key: Bytes,
         revision: u64,
@@ -176,11 +176,11 @@ impl Transactions {
         deadline: Instant,
     ) -> Result<CommitOutcome, Error> {
         let store = self.router.store();
-        let owner = lock(&self.active).issue(store, &[(key, ())], 0, primary_bytes_max);
+        let owner = lock(&self.active).issue_lock_owner(store, &[(key, ())], 0, primary_bytes_max);
         match self.router.send_txn_op(TxnOp::Commit(owner.clone(), program, Vec::new()), deadline).await {
             Ok((TxnReply::Evaluated(result), _)) if result.conditions_held => Ok(CommitOutcome::Committed),
             Ok((TxnReply::Evaluated(_) | TxnReply::Conflict | TxnReply::DoesNotFit, _)) => Ok(CommitOutcome::Aborted),
-            Ok((TxnReply::Fenced(fence), _)) => {
+            Ok((TxnReply::TxnNumberTooLow(fence), _)) => {
                 self.advance_past_fence(fence);
                 Ok(CommitOutcome::Aborted)
             }
@@ -212,7 +212,7 @@ impl Transactions {
         attempt.may_have_committed = response.as_ref().is_err_and(Error::is_unknown);
         probe!(Transactions, attempt.may_have_committed, "the answer to a commit in one command is lost");
         if response.as_ref().is_err_and(Error::is_transient) && self.router.env().now() < deadline {
-            self.stalls.mark_down(&attempt.owner.primary);
+            self.stalls.mark_shard_down(&attempt.owner.primary);
             return Ok(None);
         }
         match response?.0 {
@@ -224,7 +224,7 @@ impl Transactions {
                 }
                 return Ok(Some(result));
             }
-            TxnReply::Fenced(fence) => self.advance_past_fence(fence),
+            TxnReply::TxnNumberTooLow(fence) => self.advance_past_fence(fence),
             TxnReply::Conflict | TxnReply::DoesNotFit => {}
             _ => {
                 attempt.may_have_committed = true;

@@ -20,7 +20,7 @@ use matrixkv_base::{
     planted,
     probe::probe,
     types::{Attempts, ClusterVersion, Instant},
-    wire::{KEYS_MAX, KeyUse, LockRequest, ObservedKey, Program, Replay, Test, TxnOp, TxnReply, When, WriteId},
+    wire::{KEYS_MAX, KeyUse, LockRequest, ObservedKey, Program, StoredTxnResults, Test, TxnOp, TxnReply, When, WriteId},
 };
 
 use super::{Transactions, commit::TxnAttempt, settle::CONCURRENT_SHARDS_MAX, unexpected_reply};
@@ -34,12 +34,12 @@ const UNCHARGED_READ_BYTES: usize = 16 << 10;
 #[derive(Clone, Copy)]
 pub(super) struct LockPlan<'a> {
     /// The keys in sorted order, each with its kind of access.
-    pub uses: &'a [(Bytes, KeyUse)],
+    pub key_uses: &'a [(Bytes, KeyUse)],
     /// The transaction's write id (its idempotency key), preceded by the index of the key in whose row that id is
     /// recorded.
     pub id: Option<(usize, WriteId)>,
     /// Whether the transaction may use more disk space. See [`LockRequest::may_grow`].
-    pub may_grow: bool,
+    pub may_use_more_disk: bool,
     /// Whether to lock the keys in order, waiting for each. Set after a conflict with another transaction.
     pub waits_for_locks: bool,
     pub deadline: Instant,
@@ -50,7 +50,7 @@ pub(super) enum LockOutcome {
     /// The attempt has locked and read all keys.
     Locked(LockedAttempt, Vec<ObservedKey>),
     /// A shard has already recorded the transaction's write id (its idempotency key), so this request is a retry.
-    AlreadyExecuted(EarlierResult),
+    AlreadyExecuted(EarlierExecutionResult),
 }
 
 /// An attempt that holds its locks, with the memory reserved for the values that it has read.
@@ -61,9 +61,9 @@ pub(super) struct LockedAttempt {
 }
 
 /// The recorded result of an earlier execution of a transaction with the same write id (idempotency key).
-pub(super) struct EarlierResult {
+pub(super) struct EarlierExecutionResult {
     pub conditions_held: bool,
-    pub replay: Option<Replay>,
+    pub replay: Option<StoredTxnResults>,
 }
 
 /// The result of reading keys once, without locks.
@@ -158,7 +158,7 @@ impl Transactions {
     /// Locks and reads all keys. After a conflict, releases the locks and takes them again in key order, waiting for
     /// each.
     pub(super) async fn lock_all(&self, plan: LockPlan<'_>) -> Result<LockOutcome, Error> {
-        let LockPlan { uses, id, mut waits_for_locks, deadline, .. } = plan;
+        let LockPlan { key_uses: uses, id, mut waits_for_locks, deadline, .. } = plan;
         let mut stops_on_stall = true;
         loop {
             let mut attempt = self.begin_attempt(uses, 0, self.limits.key_bytes_max);
@@ -175,22 +175,22 @@ impl Transactions {
                 // A shard has already seen this sequence number of the client's session, so the request is a retry.
                 // Every written shard records the number, but only the first stores the results. Lock again in key
                 // order to reach that shard first.
-                Err(GatherStopReason::Reply(TxnReply::Remembered(_)))
+                Err(GatherStopReason::Reply(TxnReply::AlreadyExecuted(_)))
                     if !waits_for_locks && id.is_some_and(|(_, id)| !id.is_stored_in_key_row()) =>
                 {
                     waits_for_locks = true;
                 }
-                Err(GatherStopReason::Reply(TxnReply::Remembered(recorded))) => {
-                    return Ok(LockOutcome::AlreadyExecuted(EarlierResult {
-                        conditions_held: recorded.is_done,
+                Err(GatherStopReason::Reply(TxnReply::AlreadyExecuted(recorded))) => {
+                    return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult {
+                        conditions_held: recorded.is_applied,
                         replay: None,
                     }));
                 }
-                Err(GatherStopReason::Reply(TxnReply::Replayed(conditions_held, replay))) => {
+                Err(GatherStopReason::Reply(TxnReply::AlreadyExecutedWithResults(conditions_held, replay))) => {
                     probe!(Transactions, "the retry of a transaction meets the result of its first try");
-                    return Ok(LockOutcome::AlreadyExecuted(EarlierResult { conditions_held, replay: Some(replay) }));
+                    return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult { conditions_held, replay: Some(replay) }));
                 }
-                Err(GatherStopReason::Reply(TxnReply::Fenced(fence))) => self.advance_past_fence(fence),
+                Err(GatherStopReason::Reply(TxnReply::TxnNumberTooLow(fence))) => self.advance_past_fence(fence),
                 Err(GatherStopReason::Reply(TxnReply::Conflict)) => {
                     probe!(Transactions, "a transaction meets another one and takes its keys in order");
                     self.metrics.record_transaction_event("conflict");
@@ -218,7 +218,7 @@ impl Transactions {
         index: usize,
         others: &[(Bytes, KeyUse)],
     ) -> Result<Option<(LockedAttempt, Vec<ObservedKey>)>, Error> {
-        let mut attempt = self.begin_attempt(plan.uses, index, self.limits.key_bytes_max);
+        let mut attempt = self.begin_attempt(plan.key_uses, index, self.limits.key_bytes_max);
         let (gathered, memory) = self.try_to_lock(&mut attempt, others, plan, true).await?;
         Ok(gathered
             .ok()
@@ -229,7 +229,7 @@ impl Transactions {
     /// transaction that writes nothing and queues behind those locks. Taking the locks instead would make the next
     /// transaction conflict and take them too, so transactions on a hot key would never return to the lock-free path
     /// that batches them into one raft entry.
-    pub(super) async fn wait_for_lock_owners(&self, LockPlan { uses, deadline, .. }: LockPlan<'_>) {
+    pub(super) async fn wait_for_lock_owners(&self, LockPlan { key_uses: uses, deadline, .. }: LockPlan<'_>) {
         let until = self.lock_wait_deadline(deadline);
         let wait = |part: Range<usize>| {
             let conditions = uses[part].iter().map(|(key, _)| (key.clone(), Test::When(When::Present))).collect();
@@ -252,7 +252,7 @@ impl Transactions {
         &self,
         attempt: &mut TxnAttempt,
         keys: &[(Bytes, KeyUse)],
-        LockPlan { uses, id, may_grow, waits_for_locks, deadline }: LockPlan<'_>,
+        LockPlan { key_uses: uses, id, may_use_more_disk: may_grow, waits_for_locks, deadline }: LockPlan<'_>,
         stops_on_stall: bool,
     ) -> Result<(GatherResult, Reservation), Error> {
         if self.stalls.has_down_shards() {
@@ -274,7 +274,7 @@ impl Transactions {
                 true => Some((uses[index].0.clone(), id)),
                 false => Program::write_id_key_index(&keys).map(|first| (keys[first].0.clone(), id)),
             });
-            TxnOp::Lock(LockRequest { owner: owner.clone(), keys, waits: waits_for_locks, write_id, may_grow })
+            TxnOp::Lock(LockRequest { owner: owner.clone(), keys, waits_on_conflict: waits_for_locks, write_id, may_use_more_disk: may_grow })
         };
         let mark_locked = |part: Range<usize>, is_requested| {
             invariant!(

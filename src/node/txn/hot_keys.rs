@@ -18,7 +18,7 @@ const HALF_LIFE_ACCESSES: usize = 1024;
 /// By default, a transaction's first shard commits it. A later shard does so instead if one of its keys has this many
 /// times more recent accesses. Without this margin, nodes with slightly different counts would commit identical
 /// transactions in different shards, and those would all conflict.
-const HOT_KEY_FACTOR: Threshold<u32> = threshold!("hot-key-factor", 2);
+const HOT_KEY_ACCESS_RATIO: Threshold<u32> = threshold!("hot-key-factor", 2);
 /// A head start, in accesses, for the shard that is currently chosen to commit a transaction, when a later shard
 /// competes with it. It keeps random variation at low counts from making another key look hot.
 const PREFERRED_SHARD_BIAS: u32 = 2;
@@ -26,12 +26,12 @@ const PREFERRED_SHARD_BIAS: u32 = 2;
 /// Approximate counts of recent key accesses by this node's multi-shard transactions.
 pub(super) struct HotKeys {
     counters: Vec<u16>,
-    uses: usize,
+    total_accesses: usize,
 }
 
 impl Default for HotKeys {
     fn default() -> HotKeys {
-        HotKeys { counters: vec![0; COUNTER_COUNT], uses: 0 }
+        HotKeys { counters: vec![0; COUNTER_COUNT], total_accesses: 0 }
     }
 }
 
@@ -46,7 +46,7 @@ impl HotKeys {
         let mut hottest = (first, heat(first));
         for shard in later {
             let uses = heat(shard);
-            if uses > HOT_KEY_FACTOR.get() * (hottest.1 + PREFERRED_SHARD_BIAS) {
+            if uses > HOT_KEY_ACCESS_RATIO.get() * (hottest.1 + PREFERRED_SHARD_BIAS) {
                 hottest = (shard, uses);
             }
         }
@@ -55,8 +55,8 @@ impl HotKeys {
 
     /// Counts an access to `key`, and returns its recent access count.
     fn record_access(&mut self, key: &[u8]) -> u32 {
-        self.uses += 1;
-        if self.uses.is_multiple_of(HALF_LIFE_ACCESSES) {
+        self.total_accesses += 1;
+        if self.total_accesses.is_multiple_of(HALF_LIFE_ACCESSES) {
             self.counters.iter_mut().for_each(|counter| *counter /= 2);
         }
         let mut hasher = DefaultHasher::new();

@@ -16,8 +16,8 @@ use crate::error::Error;
 
 /// The locks that a transaction holds. Dropping this value releases them.
 pub(crate) struct HeldLocks {
-    locked: LockedAttempt,
-    uses: Vec<(Bytes, KeyUse)>,
+    attempt: LockedAttempt,
+    key_uses: Vec<(Bytes, KeyUse)>,
     /// The state of the keys when they were locked. It must not be revealed to a client until the commit has succeeded,
     /// because only that proves that the locks were held throughout.
     pub observed: BTreeMap<Bytes, ObservedKey>,
@@ -30,16 +30,16 @@ impl Transactions {
     pub async fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> Result<HeldLocks, Error> {
         let may_grow = uses.iter().any(|(_, key_use)| key_use.may_write);
         let (locked, observed) = self
-            .lock_all_without_id(LockPlan { uses: &uses, id: None, may_grow, waits_for_locks: false, deadline })
+            .lock_all_without_id(LockPlan { key_uses: &uses, id: None, may_use_more_disk: may_grow, waits_for_locks: false, deadline })
             .await?;
         let observed = uses.iter().map(|(key, _)| key.clone()).zip(observed).collect();
-        Ok(HeldLocks { locked, uses, observed, locked_at: self.router.env().now() })
+        Ok(HeldLocks { attempt: locked, key_uses: uses, observed, locked_at: self.router.env().now() })
     }
 
     /// Commits `changes` and releases all locks. Success also proves that the locks were held until now. TTLs are
     /// measured from when [`HeldLocks::observed`] was read, so that a slow script does not extend a TTL that it copies.
     pub async fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
-        let HeldLocks { locked, uses, observed, locked_at } = locks;
+        let HeldLocks { attempt: locked, key_uses: uses, observed, locked_at } = locks;
         let elapsed = self.router.env().now().since(locked_at).as_millis() as u64;
         let settlements = uses.into_iter().zip(observed.into_values()).map(|((key, key_use), observed)| {
             let change =

@@ -127,7 +127,7 @@ impl Transactions {
             let ends = uses.first().zip(uses.last());
             let committing_shard = || {
                 let shards = self.router.group_by_shard(&uses);
-                let may_be_any = !matches!(size_limit, CommitSizeLimit::Large);
+                let may_be_any = !matches!(size_limit, CommitSizeLimit::WholeEntry);
                 match &shards[..] {
                     [] | [_] => None,
                     _ if may_be_any => Some(lock(&self.hot_keys).choose_commit_shard(&uses, &shards)),
@@ -135,7 +135,7 @@ impl Transactions {
                 }
             };
             let inputs = StrategyInputs {
-                has_id: id.is_some(),
+                has_write_id: id.is_some(),
                 is_one_shard: ends.is_some_and(|((first, _), (last, _))| self.router.are_in_same_shard(first, last)),
                 committing_shard,
                 commit_bytes_max,

@@ -47,9 +47,9 @@ impl Transactions {
                 let uses = txn.program().keys();
                 let may_grow = !txn.program().only_removes();
                 let plan = LockPlan {
-                    uses: &uses,
+                    key_uses: &uses,
                     id: None,
-                    may_grow,
+                    may_use_more_disk: may_grow,
                     waits_for_locks: false,
                     deadline: self.single_attempt_deadline(),
                 };

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 
 /// The maximum number of transactions that a node resolves concurrently. Further reports are dropped, and the store
 /// repeats them later.
-const RESOLVING_MAX: usize = 8192;
+const CONCURRENT_RESOLUTIONS_MAX: usize = 8192;
 /// The maximum number of concurrent lock resolution requests to one transaction coordinator, or to one shard with
 /// primary locks.
 const REQUESTS_PER_TARGET_MAX: Threshold<usize> = threshold!("overdue-questions", 256);
@@ -26,7 +26,7 @@ const LONG_LOCK_AGE: Duration = Duration::from_secs(5);
 /// assumed to be released.
 const REPORT_TTL: Duration = Duration::from_secs(1);
 /// The maximum number of long-held locks that a node remembers.
-const LONG_LOCKS_MAX: usize = 256;
+const LONG_HELD_LOCKS_MAX: usize = 256;
 
 /// The destination of a lock resolution request. Each destination has its own queue, so one that is down does not delay
 /// the others.
@@ -53,7 +53,7 @@ impl OverdueLocks {
     /// Records an overdue lock that the store has reported, and keeps it for health checks if it is old enough.
     pub fn report(&mut self, id: TxnId, lock: LongLock, now: Instant) {
         self.long_locks.retain(|_, (_, reported)| now.since(*reported) < REPORT_TTL);
-        if lock.age >= LONG_LOCK_AGE && self.long_locks.len() < LONG_LOCKS_MAX {
+        if lock.age >= LONG_LOCK_AGE && self.long_locks.len() < LONG_HELD_LOCKS_MAX {
             self.long_locks.insert(id, (lock, now));
         }
     }
@@ -62,7 +62,7 @@ impl OverdueLocks {
     /// or if too many transactions are being resolved.
     pub fn begin_resolving(&mut self, id: TxnId, keys: Vec<Bytes>) -> bool {
         let is_new = !self.resolving.contains_key(&id);
-        if is_new && self.resolving.len() >= RESOLVING_MAX {
+        if is_new && self.resolving.len() >= CONCURRENT_RESOLUTIONS_MAX {
             return false;
         }
         self.resolving.entry(id).or_default().extend(keys);

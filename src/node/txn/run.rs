@@ -9,7 +9,7 @@ use matrixkv_base::{
     probe::probe,
     types::{Attempts, Instant},
     wire::{
-        Change, Effect, KeyUse, ObservedKey, Program, ProgramResult, Replay, RetryRecord, Settlements, Slot, TxnReply,
+        Change, Effect, KeyUse, ObservedKey, Program, ProgramResult, StoredTxnResults, RetryRecord, Settlements, KeyEvaluationState, TxnReply,
         WriteId, encoded_bytes,
     },
 };
@@ -17,7 +17,7 @@ use matrixkv_base::{
 use super::{
     PreparedTxn, Transactions,
     commit::CommitOutcome,
-    gather::{EarlierResult, LockOutcome, LockPlan, LockedAttempt},
+    gather::{EarlierExecutionResult, LockOutcome, LockPlan, LockedAttempt},
     strategy::{CommitStrategy, fits_fast_path},
     unexpected_reply,
 };
@@ -79,7 +79,7 @@ impl Transactions {
         let may_grow =
             !txn.uses_disk_reserve && (txn.id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_removes());
         let id = txn.id.map(|id| (id_index, id));
-        let mut plan = LockPlan { uses: &uses, id, may_grow, waits_for_locks: false, deadline };
+        let mut plan = LockPlan { key_uses: &uses, id, may_use_more_disk: may_grow, waits_for_locks: false, deadline };
         let mut attempts = Attempts::default();
         if let Some(first_response) = first_response {
             let (reply @ (TxnReply::Conflict | TxnReply::DoesNotFit), earlier) = first_response else {
@@ -108,13 +108,13 @@ impl Transactions {
             planted!(SecondTryNoWait, plan.waits_for_locks = false);
         }
         let result = Box::pin(self.run_two_phase(txn, plan, &mut attempts)).await;
-        result.map_err(|error| error.after_attempts(attempts))
+        result.map_err(|error| error.with_earlier_attempts(attempts))
     }
 
     /// Runs a compare-and-swap on `key`, which was read at `revision`, and returns whether the condition held. If the
     /// response is lost, the outcome can be recovered from the shard's next leader.
     pub async fn swap(&self, key: Bytes, revision: u64, program: Program) -> Result<bool, Error> {
-        match self.send_swap(key, revision, program, self.limits.key_bytes_max, self.deadline()).await? {
+        match self.send_compare_and_swap(key, revision, program, self.limits.key_bytes_max, self.deadline()).await? {
             CommitOutcome::Committed => Ok(true),
             CommitOutcome::Aborted => Ok(false),
             CommitOutcome::Unknown => Err(lost_commit_error()),
@@ -132,12 +132,12 @@ impl Transactions {
         deadline: Instant,
     ) -> Result<FastPathOutcome, Error> {
         let program = txn.program();
-        let others = [&plan.uses[..commit_range.start], &plan.uses[commit_range.end..]].concat();
+        let others = [&plan.key_uses[..commit_range.start], &plan.key_uses[commit_range.end..]].concat();
         let Some((secondary, observed)) = self.lock_secondary_keys(plan, commit_range.start, &others).await? else {
             return Ok(FastPathOutcome::Conflict);
         };
         let found_bytes = observed.iter().map(ObservedKey::bytes).sum();
-        if !fits_fast_path(program, plan.uses, found_bytes, txn.commit_bytes_max) {
+        if !fits_fast_path(program, plan.key_uses, found_bytes, txn.commit_bytes_max) {
             return Ok(FastPathOutcome::TooLarge);
         }
         buggify!(Transactions, "txn-commit-late");
@@ -168,18 +168,18 @@ impl Transactions {
         loop {
             let (locked, observed) = match self.lock_all(plan).await? {
                 LockOutcome::Locked(locked, observed) => (locked, observed),
-                LockOutcome::AlreadyExecuted(EarlierResult { conditions_held, replay }) => {
+                LockOutcome::AlreadyExecuted(EarlierExecutionResult { conditions_held, replay }) => {
                     return Ok(ProgramResult {
                         conditions_held,
                         results: replay.and_then(|replay| replay.results(program)),
                     });
                 }
             };
-            let (result, slots) = match self.evaluate(program, plan.uses, &observed) {
+            let (result, slots) = match self.evaluate(program, plan.key_uses, &observed) {
                 Ok(evaluated) => evaluated,
                 // The error reveals the values read, so return it only after confirming that the locks were still held.
                 Err(error) => {
-                    return Box::pin(self.commit_or_fail(locked, unlock_only(plan.uses))).await.and(Err(error));
+                    return Box::pin(self.commit_or_fail(locked, unlock_only(plan.key_uses))).await.and(Err(error));
                 }
             };
             let waited = self.millis_since_prepared(txn);
@@ -194,10 +194,10 @@ impl Transactions {
                 let id = plan.id.filter(is_wanted);
                 let is_changed = slot.change.is_some() || id.is_some();
                 let retry_record =
-                    id.map_or(RetryRecord::Nothing, |(_, id)| RetryRecord::Branch(id, result.conditions_held));
+                    id.map_or(RetryRecord::Nothing, |(_, id)| RetryRecord::ConditionOutcome(id, result.conditions_held));
                 (
                     slot.key,
-                    is_changed.then_some(Effect { version: slot.next_version, change: slot.change, retry_record }),
+                    is_changed.then_some(Effect { reserved_version: slot.next_version, change: slot.change, retry_record }),
                 )
             });
             let mut settlements: Settlements = settlements.collect();
@@ -218,8 +218,8 @@ impl Transactions {
 
     /// Returns the transaction's results in the form that is stored with its writes, so that a retry can return them
     /// again. Returns `None` if there are none, or if they would make the commit command too large for a raft entry.
-    fn replay_if_fits(&self, settlements: &Settlements, program: &Program, result: &ProgramResult) -> Option<Replay> {
-        let replay = Replay::new(program, result)?;
+    fn replay_if_fits(&self, settlements: &Settlements, program: &Program, result: &ProgramResult) -> Option<StoredTxnResults> {
+        let replay = StoredTxnResults::new(program, result)?;
         let bytes = encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + DECIDE_OVERHEAD_BYTES;
         (bytes as u64 <= self.router.entry_bytes_max()).then_some(replay)
     }
@@ -229,7 +229,7 @@ impl Transactions {
         program: &Program,
         keys: &[(Bytes, T)],
         observed: &[ObservedKey],
-    ) -> Result<(ProgramResult, Vec<Slot>), Error> {
+    ) -> Result<(ProgramResult, Vec<KeyEvaluationState>), Error> {
         let mut slots: Vec<_> = keys.iter().zip(observed).map(|((key, _), observed)| observed.slot(key)).collect();
         let result = program.evaluate(&mut slots, self.limits.value_bytes_max as u64).map_err(Error::invalid)?;
         Ok((result, slots))
@@ -247,7 +247,7 @@ impl Transactions {
             |(key, needs_value): &(Bytes, bool)| (key.clone(), KeyUse { may_write: false, needs_value: *needs_value });
         let uses: Vec<_> = keys.iter().map(read).collect();
         loop {
-            let plan = LockPlan { uses: &uses, id: None, may_grow: false, waits_for_locks: false, deadline };
+            let plan = LockPlan { key_uses: &uses, id: None, may_use_more_disk: false, waits_for_locks: false, deadline };
             let (locked, observed) = Box::pin(self.lock_all_without_id(plan)).await?;
             if let CommitOutcome::Committed =
                 self.decide(locked, unlock_only(keys)).await.map_err(Error::mark_not_done)?

@@ -48,7 +48,7 @@ pub(super) enum AttemptCleanup {
     /// The attempt has not committed and never will, so unlock these keys.
     Release(Vec<Bytes>),
     /// The outcome is unknown, so resolve these keys through the primary lock.
-    Resolve(Vec<Bytes>),
+    ResolveUnknownOutcome(Vec<Bytes>),
     /// The transaction has committed, so write and unlock these keys. The flag is set if the primary lock still has to
     /// be removed.
     Settle(Settlements, bool),
@@ -130,7 +130,7 @@ impl Settler {
         // Ignore errors: the leaders of the locked keys will resolve the transaction.
         let _ = match cleanup {
             AttemptCleanup::Release(keys) => self.settle(owner.id, unlock_only(keys)).await,
-            AttemptCleanup::Resolve(keys) => self.resolve(&owner, keys).await.map(drop),
+            AttemptCleanup::ResolveUnknownOutcome(keys) => self.resolve(&owner, keys).await.map(drop),
             AttemptCleanup::Settle(keys, has_primary) => self.finish(&owner, keys, has_primary).await,
             AttemptCleanup::SettleBatched(keys) => {
                 let has_primary = has_effects(&keys);
@@ -147,7 +147,7 @@ impl Settler {
     /// Waits briefly for the node's next request, in order to share its disk sync. Then writes and unlocks the
     /// secondary keys of the queued committed transactions, in batches per shard.
     async fn settle_pending(self: Arc<Self>) {
-        self.router.piggyback().wait(self.router.env(), SECONDARY_WRITE_BATCH_DELAY).await;
+        self.router.piggyback().wait_for_next_request(self.router.env(), SECONDARY_WRITE_BATCH_DELAY).await;
         buggify!(Transactions, "txn-secondaries-late");
         let mut all = std::mem::take(&mut *lock(&self.pending_settlements));
         all.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -172,7 +172,7 @@ impl Settler {
         }
         keys.sort_by(|(a, _), (b, _)| a.cmp(b));
         // Ignore errors: the leaders of the locked keys will resolve the transactions.
-        let _ = self.remove_primaries_after(self.release(&keys, TxnOp::SettleMany), primaries).await;
+        let _ = self.remove_primaries_after(self.release_locks(&keys, TxnOp::SettleMany), primaries).await;
         let mut active = lock(&self.active);
         for number in numbers {
             active.end(number);
@@ -181,20 +181,20 @@ impl Settler {
 
     /// Applies a transaction's writes, if any, and unlocks its keys, in all shards involved.
     async fn settle(&self, id: TxnId, settlements: Settlements) -> Result<(), Error> {
-        self.release(&settlements, |settlements| TxnOp::Settle(id, settlements)).await
+        self.release_locks(&settlements, |settlements| TxnOp::Settle(id, settlements)).await
     }
 
     /// Sends `op` for the sorted `keys`, repeating it until each shard has released all of its keys.
-    async fn release<T: Clone>(&self, keys: &[(Bytes, T)], op: impl Fn(Vec<(Bytes, T)>) -> TxnOp) -> Result<(), Error> {
+    async fn release_locks<T: Clone>(&self, keys: &[(Bytes, T)], op: impl Fn(Vec<(Bytes, T)>) -> TxnOp) -> Result<(), Error> {
         invariant!(keys.is_sorted_by_key(|(key, _)| key), "keys are released out of order");
-        let deadline = self.router.env().now() + self.router.deadline();
+        let deadline = self.router.env().now() + self.router.request_deadline();
         let op = &op;
         let release = |mut part: Range<usize>| async move {
             while !part.is_empty() {
                 buggify!(Transactions, "txn-release-late");
                 let some = keys[part.clone()].iter().take(KEYS_MAX).cloned().collect();
                 match self.router.send_txn_op(op(some), deadline).await? {
-                    (TxnReply::Settled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
+                    (TxnReply::KeysSettled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
                     _ => return Err(unexpected_reply()),
                 }
             }
@@ -247,14 +247,14 @@ impl Settler {
     async fn remove_primaries(&self, mut primaries: Vec<(Bytes, TxnId)>) -> Result<(), Error> {
         primaries.sort_unstable();
         primaries.dedup_by(|(a, _), (b, _)| a == b);
-        self.release(&primaries, TxnOp::Forget).await
+        self.release_locks(&primaries, TxnOp::RemovePrimaryLocks).await
     }
 
     /// Finishes or aborts a transaction that has locked `keys`, and possibly other keys. Returns whether the
     /// transaction has committed.
     pub async fn resolve(&self, owner: &LockOwner, mut keys: Vec<Bytes>) -> Result<bool, Error> {
         keys.retain(|key| *key != owner.primary);
-        let deadline = self.router.env().now() + self.router.deadline();
+        let deadline = self.router.env().now() + self.router.request_deadline();
         match self.router.send_txn_op(TxnOp::Resolve(owner.clone()), deadline).await?.0 {
             TxnReply::NoPrimaryLock => self.settle(owner.id, unlock_only(keys)).await.map(|()| false),
             TxnReply::Committed(effects) => {

@@ -55,7 +55,7 @@ impl StallDetector {
             && self.router.shard_of(key).is_some_and(|shard| lock(&self.down_shards).contains_key(&shard))
     }
 
-    pub(super) fn mark_down(&self, key: &[u8]) {
+    pub(super) fn mark_shard_down(&self, key: &[u8]) {
         let Some(shard) = self.router.shard_of(key) else { return };
         let mut down = lock(&self.down_shards);
         down.insert(shard, self.router.env().now());
@@ -78,7 +78,7 @@ impl StallDetector {
             .await
             .is_none()
             {
-                return self.mark_down(key);
+                return self.mark_shard_down(key);
             }
             if within(env, self.router.rpc().extend_timeout(LOCK_TIMEOUT), Box::pin(self.wait_for_key(key, deadline)))
                 .await
@@ -94,7 +94,7 @@ impl StallDetector {
         for part in self.router.group_by_shard(keys) {
             let key = &keys[part.start].0;
             if self.is_down(key) {
-                self.mark_down(key);
+                self.mark_shard_down(key);
                 self.wait_for_leader(key, deadline).await?;
             }
         }

@@ -43,7 +43,7 @@ pub(crate) enum CommitSizeLimit {
     SingleAttempt,
     /// Nearly a whole raft entry, for a writer whose keys nobody else locks, such as the etcd layer. The transaction's
     /// first shard always commits it, regardless of hot keys.
-    Large,
+    WholeEntry,
 }
 
 impl CommitSizeLimit {
@@ -51,14 +51,14 @@ impl CommitSizeLimit {
         match self {
             CommitSizeLimit::Small => FAST_PATH_BYTES_MAX.get().min(entry_bytes_max / 2),
             CommitSizeLimit::SingleAttempt => SINGLE_ATTEMPT_BYTES_MAX.min(entry_bytes_max / 2),
-            CommitSizeLimit::Large => entry_bytes_max / 4 * 3,
+            CommitSizeLimit::WholeEntry => entry_bytes_max / 4 * 3,
         }
     }
 }
 
 /// The inputs to the choice of a strategy, other than the program itself.
 pub(super) struct StrategyInputs<F> {
-    pub has_id: bool,
+    pub has_write_id: bool,
     /// Whether the first and the last key are in the same shard.
     pub is_one_shard: bool,
     /// Returns the index range of the keys in the shard that should evaluate and commit the transaction in a single
@@ -84,7 +84,7 @@ impl CommitStrategy {
         }
         // A transaction with a write id (an idempotency key) uses two-phase commit. The id promises that retries are
         // safe, and only in that protocol can every request be retried.
-        if inputs.has_id || program.may_copy() || !fits_fast_path(program, uses, 0, inputs.commit_bytes_max) {
+        if inputs.has_write_id || program.may_copy_or_append() || !fits_fast_path(program, uses, 0, inputs.commit_bytes_max) {
             return CommitStrategy::LockAll;
         }
         (inputs.committing_shard)().map_or(CommitStrategy::LockAll, CommitStrategy::FastPath)
@@ -113,7 +113,7 @@ mod tests {
         let program = Program { conditions: Vec::new(), then, otherwise: Vec::new() };
         let is_one_shard = committing_shard.is_none();
         let inputs = StrategyInputs {
-            has_id,
+            has_write_id: has_id,
             is_one_shard,
             committing_shard: || committing_shard,
             commit_bytes_max: CommitSizeLimit::Small.bytes_max(8 << 20),

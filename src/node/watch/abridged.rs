@@ -18,17 +18,17 @@ use super::revisions::{LOST_REVISION, UNWATCHED_REVISION};
 
 /// Maximum length of a watch event's `id` field, which clients send back in a URL or a header to resume. nginx and
 /// Apache accept 8 KB per line, which must also hold the path and other parameters.
-pub(super) const ID_BYTES_MAX: usize = 7 << 10;
+pub(super) const EVENT_ID_BYTES_MAX: usize = 7 << 10;
 /// Maximum total size of the boundary keys that are stored verbatim in [`AbridgedToken::keys`].
-const KEYS_BYTES_MAX: usize = 2 << 10;
+const BOUNDARY_KEYS_BYTES_MAX: usize = 2 << 10;
 /// The format byte that begins an abridged (compressed) resume token of a watch.
 const FORMAT: u8 = 2;
 /// Sentinel revision in a compressed resume token, for keys that the watch has not reached yet while listing the
 /// existing keys.
-const UNLISTED_REVISION: u64 = LOST_REVISION - 1;
+const NOT_YET_LISTED_REVISION: u64 = LOST_REVISION - 1;
 /// Sentinel revision in a compressed resume token, for a group of key ranges whose revisions are not stored
 /// individually but hashed into the next entry of `digests`.
-const DIGESTED_REVISION: u64 = LOST_REVISION - 2;
+const HASHED_SPANS_SENTINEL: u64 = LOST_REVISION - 2;
 
 /// The revision that a watcher has reached for each key range, or `None` for keys that still have to be listed.
 type Spans = RangeMap<Option<u64>>;
@@ -66,20 +66,20 @@ pub struct AbridgedToken {
 /// token if its start and end keys alone exceed the limit.
 pub(super) fn encode_bounded(token: &Token, is_shard_boundary: &ShardBoundaryFn) -> String {
     let whole = token.encode();
-    if whole.len() <= ID_BYTES_MAX {
+    if whole.len() <= EVENT_ID_BYTES_MAX {
         return whole;
     }
     let mut group_spans = 1;
     loop {
         let abridged = AbridgedToken::new(token, group_spans, is_shard_boundary);
         let text = seal(FORMAT, &abridged);
-        if text.len() <= ID_BYTES_MAX {
+        if text.len() <= EVENT_ID_BYTES_MAX {
             return text;
         }
         if abridged.boundaries.is_empty() {
             return whole;
         }
-        group_spans = (group_spans * text.len() / ID_BYTES_MAX).max(group_spans + group_spans.div_ceil(4));
+        group_spans = (group_spans * text.len() / EVENT_ID_BYTES_MAX).max(group_spans + group_spans.div_ceil(4));
     }
 }
 
@@ -93,7 +93,7 @@ impl AbridgedToken {
             start: token.start.clone(),
             end_shared_prefix_len,
             end_suffix: token.end[end_shared_prefix_len..].to_vec(),
-            unwatched_digest: digest(unwatched(&token.spans, &token.start, &token.end)),
+            unwatched_digest: digest(unwatched_ranges(&token.spans, &token.start, &token.end)),
             boundaries: Vec::new(),
             keys: Vec::new(),
             revisions: Vec::new(),
@@ -106,15 +106,15 @@ impl AbridgedToken {
             let (start, _, first) = group[0];
             if start != token.start {
                 abridged.boundaries.push(fingerprint(start));
-                if keys_bytes + start.len() <= KEYS_BYTES_MAX && !is_shard_boundary(start) {
+                if keys_bytes + start.len() <= BOUNDARY_KEYS_BYTES_MAX && !is_shard_boundary(start) {
                     keys_bytes += start.len();
                     abridged.keys.push(start.to_vec());
                 }
             }
-            let mut revision = first.unwrap_or(UNLISTED_REVISION);
+            let mut revision = first.unwrap_or(NOT_YET_LISTED_REVISION);
             if group.len() > 1 {
                 abridged.digests.push(digest(group.iter().copied()).to_le_bytes());
-                revision = DIGESTED_REVISION;
+                revision = HASHED_SPANS_SENTINEL;
             }
             abridged.revisions.push(revision.wrapping_sub(before).cast_signed());
             before = revision;
@@ -126,7 +126,7 @@ impl AbridgedToken {
     /// reconstructs them.
     pub fn decode(text: &str) -> Result<(Token, Option<Box<AbridgedToken>>), BadToken> {
         match Token::decode(text) {
-            Err(BadToken::NewerFormat) if text.len() <= ID_BYTES_MAX => {}
+            Err(BadToken::NewerFormat) if text.len() <= EVENT_ID_BYTES_MAX => {}
             whole => return Ok((whole?, None)),
         }
         let abridged: AbridgedToken = postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Corrupt)?;
@@ -158,21 +158,21 @@ impl AbridgedToken {
         let mut revision = 0_u64;
         for (ends, difference) in self.find_boundaries(token, current).windows(2).zip(&self.revisions) {
             revision = revision.wrapping_add_signed(*difference);
-            let expected = if revision == DIGESTED_REVISION { digests.next() } else { None };
+            let expected = if revision == HASHED_SPANS_SENTINEL { digests.next() } else { None };
             let [Some(start), Some(end)] = *ends else { continue };
             match revision {
-                DIGESTED_REVISION if expected == Some(digest(current_spans.within(start, end))) => {
+                HASHED_SPANS_SENTINEL if expected == Some(digest(current_spans.within(start, end))) => {
                     current_spans.within(start, end).for_each(|(start, end, position)| spans.set(start, end, position));
                 }
-                UNLISTED_REVISION if token.is_listing => spans.set(start, end, None),
-                DIGESTED_REVISION | UNLISTED_REVISION => {}
+                NOT_YET_LISTED_REVISION if token.is_listing => spans.set(start, end, None),
+                HASHED_SPANS_SENTINEL | NOT_YET_LISTED_REVISION => {}
                 _ => spans.set(start, end, Some(revision)),
             }
         }
         // Mark the unreadable ranges as unwatched only if the user's permissions are unchanged. Otherwise some of those
         // keys may have been watched, so they keep their position and must pass the permission check.
-        if self.unwatched_digest == digest(unwatched(&current_spans, &token.start, &token.end)) {
-            unwatched(&current_spans, &token.start, &token.end)
+        if self.unwatched_digest == digest(unwatched_ranges(&current_spans, &token.start, &token.end)) {
+            unwatched_ranges(&current_spans, &token.start, &token.end)
                 .for_each(|(start, end, position)| spans.set(start, end, position));
         }
         spans
@@ -204,12 +204,12 @@ fn fingerprint(key: &[u8]) -> Fingerprint {
 
 fn digest<'a>(spans: impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)>) -> u64 {
     spans.fold(0, |digest, (start, end, revision)| {
-        let revision = revision.unwrap_or(UNLISTED_REVISION).to_le_bytes();
+        let revision = revision.unwrap_or(NOT_YET_LISTED_REVISION).to_le_bytes();
         [start, end, &revision].iter().fold(digest, |digest, bytes| xxh3_64_with_seed(bytes, digest))
     })
 }
 
-fn unwatched<'a>(
+fn unwatched_ranges<'a>(
     spans: &'a Spans,
     start: &'a [u8],
     end: &'a [u8],
@@ -246,13 +246,13 @@ mod tests {
 
     fn resumed(token: &Token, current: &[Span]) -> Token {
         let text = encode_bounded(token, &|key| key.len() == KEY_BYTES);
-        assert!(text.len() <= ID_BYTES_MAX, "{}", text.len());
+        assert!(text.len() <= EVENT_ID_BYTES_MAX, "{}", text.len());
         let (decoded, abridged) = AbridgedToken::decode(&text).unwrap();
         Token { spans: abridged.unwrap().expand(&decoded, current), ..decoded }
     }
 
     /// Returns the shards that must be read again after resuming. Asserts that all others keep their exact positions.
-    fn lost(token: &Token, current: &[Span], count: u64) -> Vec<u64> {
+    fn shards_with_lost_position(token: &Token, current: &[Span], count: u64) -> Vec<u64> {
         let spans = resumed(token, current).spans;
         let differs = |shard: &u64| spans.get(&key(*shard)) != token.spans.get(&key(*shard));
         (0..count).filter(differs).inspect(|shard| assert_eq!(spans.get(&key(*shard)), Some(LOST_REVISION))).collect()
@@ -266,7 +266,7 @@ mod tests {
         current.iter_mut().for_each(|span| span.revision += 1);
         assert_eq!(resumed(&token, &current), token);
         current[7].range.end = current.remove(8).range.end;
-        assert_eq!(lost(&token, &current, 700), [7, 8]);
+        assert_eq!(shards_with_lost_position(&token, &current, 700), [7, 8]);
     }
 
     #[test]
@@ -276,7 +276,7 @@ mod tests {
             let token = token_at(&current);
             assert_eq!(resumed(&token, &current), token);
             current[500].revision += 1;
-            let lost = lost(&token, &current, count);
+            let lost = shards_with_lost_position(&token, &current, count);
             assert!(lost.contains(&500) && lost.len() as u64 <= count / 250, "{lost:?}");
         }
     }

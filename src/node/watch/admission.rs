@@ -18,7 +18,7 @@ use crate::{
 /// keys.
 const SPAN_BYTES: usize = 80;
 /// Number of copies of its resume token's spans (key ranges with a revision) that a watcher holds in memory.
-const SPAN_COPIES: usize = 3;
+const SPAN_COPIES_PER_WATCHER: usize = 3;
 /// Bytes of memory that each watcher may use for its resume token without being charged. `limits.watchers-max` already
 /// bounds this memory.
 const UNCHARGED_SPAN_BYTES: usize = 2 << 10;
@@ -31,7 +31,7 @@ const VALUE_COPIES_PER_FETCH: usize = 2;
 
 /// The permit and memory pools that all watchers of a node share.
 pub(super) struct WatchPools {
-    watchers: Pool,
+    watcher_slots: Pool,
     /// Bytes of the watchers' resume tokens, which hold a revision per key range and so are large if a watch covers
     /// many shards.
     spans: Pool,
@@ -48,7 +48,7 @@ impl WatchPools {
     /// Sizes the pools. `event_bytes` is the node's memory limit for queued events.
     pub fn new(limits: &Limits, event_bytes: usize) -> WatchPools {
         WatchPools {
-            watchers: Pool::new("places of watchers", limits.watchers_max),
+            watcher_slots: Pool::new("places of watchers", limits.watchers_max),
             spans: Pool::new("bytes of positions", limits.bodies_bytes_max() / 2),
             pages: Pool::new(
                 "pages of watchers",
@@ -74,14 +74,14 @@ pub(super) struct WatcherPermit {
 impl WatcherPermit {
     pub fn acquire(watches: &Arc<Watches>, subscriber: &Subscriber) -> Result<WatcherPermit, Error> {
         let Limits { watchers_max, connections_per_client_max: per_client_max, connections_max, .. } = watches.limits;
-        let watcher = watches.pools.watchers.try_reserve(1).map_err(|_| {
+        let watcher = watches.pools.watcher_slots.try_reserve(1).map_err(|_| {
             Error::new(
                 Cause::Overloaded,
                 format!("overloaded: this node has {watchers_max} watchers (limits.watchers-max)"),
             )
         })?;
         let others = subscriber.watchers.fetch_add(1, Relaxed);
-        watches.metrics.watchers(1);
+        watches.metrics.adjust_watcher_count(1);
         let permit = WatcherPermit {
             watches: watches.clone(),
             client_watchers: subscriber.watchers.clone(),
@@ -99,7 +99,7 @@ impl WatcherPermit {
     /// Resizes the watcher's memory reservation for a resume token with `spans` key ranges. Their boundary keys are
     /// assumed to be about as long as those of `range`.
     pub fn reserve_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
-        let bytes = SPAN_COPIES * spans * (SPAN_BYTES + range.start.len() + range.end.len());
+        let bytes = SPAN_COPIES_PER_WATCHER * spans * (SPAN_BYTES + range.start.len() + range.end.len());
         let reason = "overloaded: the node has no memory for the resume tokens of more watchers (limits.memory-max)";
         let counted = self.watches.pools.spans.resize(&mut self.spans, bytes.saturating_sub(UNCHARGED_SPAN_BYTES));
         counted.map_err(|_| Error::new(Cause::NoMemory, reason))
@@ -109,6 +109,6 @@ impl WatcherPermit {
 impl Drop for WatcherPermit {
     fn drop(&mut self) {
         self.client_watchers.fetch_sub(1, Relaxed);
-        self.watches.metrics.watchers(-1);
+        self.watches.metrics.adjust_watcher_count(-1);
     }
 }

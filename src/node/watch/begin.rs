@@ -34,7 +34,7 @@ impl Watches {
         let is_resumed = matches!(start, WatchStart::Resume(..));
         let whole = start.range();
         // If the etcd layer's range is reserved, leave it out, so that the feed need not fetch its changes.
-        let is_reserved = overlaps_reserved(&caller.readable(whole.clone())?) && self.router.is_reserved().await?;
+        let is_reserved = overlaps_reserved(&caller.readable_ranges(whole.clone())?) && self.router.is_etcd_range_reserved().await?;
         if is_reserved && part_before_reserved(&whole).is_none() {
             self.router.require_unreserved().await?;
         }
@@ -75,11 +75,11 @@ impl Watches {
             if cursor.token.has_initial_list {
                 // A watch that began by listing its keys lists the lost ranges again, and needs no revision for them.
                 // So one `read-again` event can cover many shards.
-                cursor.send_read_again(&whole, 0, |position| position == LOST_REVISION);
+                cursor.send_read_again_event(&whole, 0, |position| position == LOST_REVISION);
             }
             // A recovery from quorum loss may have rolled back writes that the watcher has already seen.
             for Span { range, revision } in &current {
-                cursor.send_read_again(range, *revision, |position| {
+                cursor.send_read_again_event(range, *revision, |position| {
                     position > *revision && position != UNWATCHED_REVISION
                 });
             }
@@ -92,8 +92,8 @@ impl Watches {
     /// Marks the cursor's resume tokens as issued by this incarnation of the node, and enables their compression if
     /// `token_format` requires it. Returns whether the token changed.
     pub(super) fn set_issuer(&self, cursor: &mut WatchCursor, token_format: TokenFormat) -> bool {
-        let cluster = self.cluster_with_issuer();
-        if token_format == TokenFormat::Bounded && cursor.is_shard_boundary.is_none() {
+        let cluster = self.cluster_id_with_issuer_hash();
+        if token_format == TokenFormat::LengthLimited && cursor.is_shard_boundary.is_none() {
             let router = self.router.clone();
             cursor.is_shard_boundary = Some(Box::new(move |key| router.routes().range_around(key).start == key));
         }
@@ -144,7 +144,7 @@ impl Watches {
 
     /// Returns the parts of `range` that `caller` may watch, in ascending order.
     fn readable(&self, caller: &Caller, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
-        Ok(self.router.without_reserved(caller.readable(range)?))
+        Ok(self.router.without_reserved(caller.readable_ranges(range)?))
     }
 
     /// Returns the ranges of a watch that `caller` may read now, but could not read when the watch began.
@@ -152,7 +152,7 @@ impl Watches {
         let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
         let unwatched = matching_ranges(&token.spans, &whole, |position| position == Some(UNWATCHED_REVISION));
         self.router.without_reserved(
-            unwatched.into_iter().flat_map(|range| caller.readable(range).unwrap_or_default()).collect(),
+            unwatched.into_iter().flat_map(|range| caller.readable_ranges(range).unwrap_or_default()).collect(),
         )
     }
 }

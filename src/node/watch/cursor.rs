@@ -17,7 +17,7 @@ use matrixkv_base::{
 use matrixkv_client::api::watch::{Event, Token};
 
 use super::{
-    abridged::{ID_BYTES_MAX, ShardBoundaryFn, encode_bounded},
+    abridged::{EVENT_ID_BYTES_MAX, ShardBoundaryFn, encode_bounded},
     feed_state::matching_ranges,
     large_values::LargeValue,
     queue::{EncodedEvent, Gap, QueueEntry},
@@ -25,7 +25,7 @@ use super::{
 };
 
 /// Events up to this size are copied into a watcher's output. Larger ones are shared with other watchers by reference.
-const COPIED_BYTES_MAX: Threshold<usize> = threshold!("copied-event-bytes", 2 << 10);
+const COPIED_EVENT_BYTES_MAX: Threshold<usize> = threshold!("copied-event-bytes", 2 << 10);
 /// Maximum number of changed key ranges that an event reports as a delta of the resume token (its `step` field). Beyond
 /// that, the event carries the full token.
 const TOKEN_DELTA_RANGES_MAX: Threshold<usize> = threshold!("token-step-ranges", 256);
@@ -80,7 +80,7 @@ impl EventBuffer {
         if let Some(large_value) = &event.large_value {
             self.put_shared(Bytes::from_owner(LargeValueBytes(large_value.clone())));
         }
-        if event.lines.len() <= COPIED_BYTES_MAX.get() {
+        if event.lines.len() <= COPIED_EVENT_BYTES_MAX.get() {
             self.tail.reserve(event.lines.len() + 128);
             return self.put(&event.lines);
         }
@@ -158,7 +158,7 @@ impl WatchCursor {
     pub fn gaps(&self, range: &KeyRange, from: u64) -> impl Iterator<Item = Gap> {
         let targets = self.catch_up_targets.iter().rev().filter(move |target| target.revision > from);
         targets.filter_map(move |Span { range: keys, revision }| {
-            Some(Gap { range: keys.intersection(range)?, from, to: *revision })
+            Some(Gap { range: keys.intersection(range)?, from_revision: from, to_revision: *revision })
         })
     }
 
@@ -250,12 +250,12 @@ impl WatchCursor {
         }
     }
 
-    fn apply_gap(&mut self, Gap { range, from, to }: &Gap) {
+    fn apply_gap(&mut self, Gap { range, from_revision: from, to_revision: to }: &Gap) {
         if to < from {
-            return self.send_read_again(range, *to, |position| position != UNWATCHED_REVISION);
+            return self.send_read_again_event(range, *to, |position| position != UNWATCHED_REVISION);
         }
         self.advance(range, *from);
-        self.send_read_again(range, *to, |position| position == *from && position < *to);
+        self.send_read_again_event(range, *to, |position| position == *from && position < *to);
         // For keys whose revision lies inside the skipped interval, try to catch up instead of sending `read-again`: a
         // replica may still have the changes after that revision.
         self.catch_up_targets.push(Span { range: range.clone(), revision: *to });
@@ -263,7 +263,7 @@ impl WatchCursor {
 
     /// Sends a `read-again` event for the keys in `range` whose revision in the resume token satisfies `is_lost`. Those
     /// keys then skip to `revision`, or are listed again if the watch began by listing its keys.
-    pub fn send_read_again(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
+    pub fn send_read_again_event(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
         for lost in merge_adjacent(self.watched_ranges_where(range, |position| position.is_some_and(&is_lost))) {
             planted!(WatchSkipsCompactedChanges, {
                 self.set_position(lost, Some(revision));
@@ -325,7 +325,7 @@ impl WatchCursor {
         // update it.
         let needs_id = is_short || was_short && self.token.is_listing && self.is_shard_boundary.is_some();
         match self.changed_ranges.replace(Vec::new()).filter(|_| !needs_id) {
-            None => self.put_id(is_short),
+            None => self.write_event_id(is_short),
             Some(changed) if changed.is_empty() => {}
             Some(changed) => {
                 let step = self.token.step(changed.iter().map(|range| (&*range.start, &*range.end)));
@@ -335,11 +335,11 @@ impl WatchCursor {
         self.output.put(b"\n");
     }
 
-    fn put_id(&mut self, is_short: bool) {
+    fn write_event_id(&mut self, is_short: bool) {
         let whole = self.token.encode();
         let is_long_list = self.token.is_listing && !is_short;
         let Some(is_shard_boundary) =
-            self.is_shard_boundary.as_deref().filter(|_| is_long_list || whole.len() > ID_BYTES_MAX)
+            self.is_shard_boundary.as_deref().filter(|_| is_long_list || whole.len() > EVENT_ID_BYTES_MAX)
         else {
             return self.output.put_line("id", &whole);
         };

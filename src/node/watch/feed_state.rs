@@ -18,7 +18,7 @@ use super::queue::{EncodedEvent, EventMemory, Gap, QueueEntry, WatcherQueue, aff
 
 /// Once a shard has this many separately watched key ranges, the node's change feed polls the whole shard instead, so
 /// that poll requests stay small.
-const SHARD_SPANS_MAX: Threshold<usize> = threshold!("shard-spans", 8);
+const WATCHED_RANGES_PER_SHARD_MAX: Threshold<usize> = threshold!("shard-spans", 8);
 
 /// The task of the node's change feed that is currently responsible for fetching the changes to a key range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(super) enum AssignedTask {
     /// The poll with this id. A later poll of the same shard takes over its keys.
     Poll(u64),
     /// A search for the shard's leader, or for a replica that still has changes that the leader has compacted.
-    Search,
+    ReplicaSearch,
 }
 
 /// The state of the node's change feed: tracks the revision reached in each watched range, and dispatches changes to
@@ -89,16 +89,16 @@ impl FeedState {
 
     /// Returns whether `shard` has so many separately watched key ranges that the next subscription should follow the
     /// whole shard.
-    pub fn has_many_spans(&self, shard: &KeyRange) -> bool {
-        self.positions.within(&shard.start, &shard.end).nth(2 * SHARD_SPANS_MAX.get() - 1).is_some()
+    pub fn should_follow_whole_shard(&self, shard: &KeyRange) -> bool {
+        self.positions.within(&shard.start, &shard.end).nth(2 * WATCHED_RANGES_PER_SHARD_MAX.get() - 1).is_some()
     }
 
     /// Returns the key ranges and revisions for the next poll of `shard`, and stops following keys that no longer have
     /// a watcher. Polling all ranges together lets their revisions converge, so that adjacent ranges merge.
     pub fn spans_to_poll(&mut self, shard: &KeyRange) -> Vec<Span> {
-        let wanted = self.watchers.overlapping(shard).take(SHARD_SPANS_MAX.get()).map(|topic| topic.range.clone());
+        let wanted = self.watchers.overlapping(shard).take(WATCHED_RANGES_PER_SHARD_MAX.get()).map(|topic| topic.range.clone());
         let wanted: Vec<_> = wanted.collect();
-        if wanted.len() < SHARD_SPANS_MAX.get() {
+        if wanted.len() < WATCHED_RANGES_PER_SHARD_MAX.get() {
             for KeyRange { start, end } in shard.subtract(wanted) {
                 self.positions.set(&start, &end, None);
                 self.assignments.set(&start, &end, AssignedTask::None);
@@ -108,23 +108,23 @@ impl FeedState {
             self.watchers
                 .overlapping(shard)
                 .filter_map(|topic| topic.range.intersection(shard))
-                .all(|own| self.has_positions(&own)),
+                .all(|own| self.has_known_revisions(&own)),
             "the change feed has no revision for some watched keys"
         );
-        let free = matching_ranges(&self.assignments, shard, |task| task != AssignedTask::Search);
+        let free = matching_ranges(&self.assignments, shard, |task| task != AssignedTask::ReplicaSearch);
         free.iter().flat_map(|range| self.spans(range)).collect()
     }
 
     /// Returns whether every key that the change feed follows is either waiting for a poll or assigned to a task in
     /// flight.
-    pub fn is_fully_scheduled(&self) -> bool {
+    pub fn are_all_ranges_scheduled(&self) -> bool {
         let idle = matching_ranges(&self.assignments, &KeyRange::all(), |task| task == AssignedTask::None);
         idle.iter()
             .flat_map(|range| self.spans(range))
             .all(|span| span.range.subtract(self.ranges_to_poll.clone()).is_empty())
     }
 
-    fn has_positions(&self, range: &KeyRange) -> bool {
+    fn has_known_revisions(&self, range: &KeyRange) -> bool {
         self.positions.within(&range.start, &range.end).all(|(.., position)| position.is_some())
     }
 
@@ -172,7 +172,7 @@ impl FeedState {
         self.begin_dispatch();
         for range in matching_ranges(&self.positions, &current.range, |position| position == Some(from)) {
             self.positions.set(&range.start, &range.end, Some(current.revision));
-            let gap = Arc::new(Gap { range, from, to: current.revision });
+            let gap = Arc::new(Gap { range, from_revision: from, to_revision: current.revision });
             self.watchers
                 .watchers(&gap.range)
                 .for_each(|queue| queue.push(QueueEntry::Gap(gap.clone()), self.response_seq));

@@ -41,7 +41,7 @@ const PARTIAL_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
 const POLL_BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of concurrent searches for a shard's leader, or for a replica that still has older changes. A failed
 /// store may have led thousands of shards.
-const SEARCHES_MAX: Threshold<usize> = threshold!("leader-searches", 64);
+const CONCURRENT_REPLICA_SEARCHES_MAX: Threshold<usize> = threshold!("leader-searches", 64);
 /// Minimum duration of a leader search when no leader is known. It paces the retries.
 const NO_LEADER_BACKOFF: Duration = Duration::from_millis(10);
 /// Minimum duration of a leader search after a store has failed to respond.
@@ -56,7 +56,7 @@ pub(crate) struct ChangeFeed {
     /// Whether the feed's background task is running. Modified only while `state` is locked.
     is_running: AtomicBool,
     has_work: Notify,
-    searches: Semaphore,
+    search_permits: Semaphore,
     /// Source of ids for subscriptions and polls.
     next_id: AtomicU64,
 }
@@ -94,11 +94,11 @@ impl ChangeFeed {
             memory,
             is_running: AtomicBool::new(false),
             has_work: Notify::new(),
-            searches: Semaphore::new(SEARCHES_MAX.get()),
+            search_permits: Semaphore::new(CONCURRENT_REPLICA_SEARCHES_MAX.get()),
             next_id: AtomicU64::new(0),
         });
         gauge("running feeds", &feeds, |feeds| feeds.is_running.load(Relaxed).into());
-        gauge("searches of the feed", &feeds, |feeds| feeds.searches.available_permits().abs_diff(SEARCHES_MAX.get()));
+        gauge("searches of the feed", &feeds, |feeds| feeds.search_permits.available_permits().abs_diff(CONCURRENT_REPLICA_SEARCHES_MAX.get()));
         feeds
     }
 
@@ -131,14 +131,14 @@ impl ChangeFeed {
     /// `range`.
     fn widen_to_shard(&self, range: &KeyRange) -> KeyRange {
         let shard = self.router.routes().range_around(&range.start);
-        if shard.covers(range) && lock(&self.state).has_many_spans(&shard) { shard } else { range.clone() }
+        if shard.covers(range) && lock(&self.state).should_follow_whole_shard(&shard) { shard } else { range.clone() }
     }
 
     /// Looks up the leaders of `span`, and takes at least `min_duration` to do so. If the lookup fails, ends the
     /// watches on those keys.
     async fn find_leader(self: Arc<Self>, span: Span, min_duration: Duration) -> FeedTaskResult {
         let min_duration = self.router.env().sleep(min_duration);
-        let _permit = self.searches.acquire().await;
+        let _permit = self.search_permits.acquire().await;
         match self.stores.current_positions(&span.range).await {
             Ok(current) => {
                 // A revision decreases only after a recovery from quorum loss. Report that to the watchers as a gap.
@@ -151,13 +151,13 @@ impl ChangeFeed {
             Err(error) => lock(&self.state).fail_watchers(&span.range, &error.to_string()),
         }
         min_duration.await;
-        FeedTaskResult::Search(span.range)
+        FeedTaskResult::ReplicaSearch(span.range)
     }
 
     /// Asks the other replicas for changes that the leader no longer has in its history. If none has them, skips them
     /// and reports a gap.
     async fn find_changes(self: Arc<Self>, span: Span) -> FeedTaskResult {
-        let permit = self.searches.acquire().await;
+        let permit = self.search_permits.acquire().await;
         let parts = self.stores.poll_all_replicas(&span).await;
         if parts.is_empty() {
             drop(permit);
@@ -176,7 +176,7 @@ impl ChangeFeed {
                 },
             }
         }
-        FeedTaskResult::Search(span.range)
+        FeedTaskResult::ReplicaSearch(span.range)
     }
 }
 
@@ -184,7 +184,7 @@ impl ChangeFeed {
 /// changes.
 enum FeedTaskResult {
     Poll { id: u64, store: StoreId, spans: Vec<Span>, response: Option<Vec<SpanUpdate>> },
-    Search(KeyRange),
+    ReplicaSearch(KeyRange),
 }
 
 /// The change feed's background task, which polls the stores for changes and searches for shard leaders. It exits when
@@ -193,14 +193,14 @@ struct FeedWorker {
     feeds: Arc<ChangeFeed>,
     in_flight: FuturesUnordered<BoxFuture<'static, FeedTaskResult>>,
     /// Number of polls in flight that carry fewer than [`POLL_SPANS_MAX`] spans.
-    partial_polls: usize,
+    underfilled_polls_in_flight: usize,
     /// When the ranges in `FeedState::ranges_to_poll` were last polled.
     last_batch_at: Instant,
 }
 
 impl FeedWorker {
     fn new(feeds: Arc<ChangeFeed>) -> FeedWorker {
-        FeedWorker { feeds, in_flight: FuturesUnordered::new(), partial_polls: 0, last_batch_at: Instant::default() }
+        FeedWorker { feeds, in_flight: FuturesUnordered::new(), underfilled_polls_in_flight: 0, last_batch_at: Instant::default() }
     }
 
     async fn run(mut self) {
@@ -212,16 +212,16 @@ impl FeedWorker {
                 let state = &mut *lock(&feeds.state);
                 let busy = done.take().map(|done| self.handle_result(state, done)).unwrap_or_default();
                 self.send_polls(state, busy);
-                invariant!(state.is_fully_scheduled(), "watched keys are neither queued for a poll nor being fetched");
+                invariant!(state.are_all_ranges_scheduled(), "watched keys are neither queued for a poll nor being fetched");
                 if self.in_flight.is_empty() {
                     invariant!(
                         state.spans(&KeyRange::all()).next().is_none(),
                         "the change feed stopped while keys are watched"
                     );
                     invariant!(
-                        self.partial_polls == 0,
+                        self.underfilled_polls_in_flight == 0,
                         "the change feed stopped with {} polls still counted",
-                        self.partial_polls
+                        self.underfilled_polls_in_flight
                     );
                     return feeds.is_running.store(false, Relaxed);
                 }
@@ -241,7 +241,7 @@ impl FeedWorker {
     fn send_polls(&mut self, state: &mut FeedState, mut busy: Vec<KeyRange>) {
         let router = self.feeds.router.clone();
         let now = router.env().now();
-        if self.partial_polls < PARTIAL_POLLS_MAX.get() || now.since(self.last_batch_at) >= POLL_BATCH_INTERVAL {
+        if self.underfilled_polls_in_flight < PARTIAL_POLLS_MAX.get() || now.since(self.last_batch_at) >= POLL_BATCH_INTERVAL {
             self.last_batch_at = now;
             busy.append(&mut state.ranges_to_poll);
         }
@@ -271,7 +271,7 @@ impl FeedWorker {
         let feeds = self.feeds.clone();
         let id = feeds.next_id.fetch_add(1, Relaxed);
         spans.iter().for_each(|span| state.assign(&span.range, AssignedTask::Poll(id)));
-        self.partial_polls += usize::from(spans.len() < POLL_SPANS_MAX.get());
+        self.underfilled_polls_in_flight += usize::from(spans.len() < POLL_SPANS_MAX.get());
         let poll = async move {
             let response = feeds.stores.poll(store, spans.clone(), LONG_POLL_WAIT, false).await;
             buggify!(Watches, "watch-poll-answer-late", response);
@@ -285,13 +285,13 @@ impl FeedWorker {
     fn handle_result(&mut self, state: &mut FeedState, done: FeedTaskResult) -> Vec<KeyRange> {
         let (number, store, spans, response) = match done {
             FeedTaskResult::Poll { id, store, spans, response } => (id, store, spans, response),
-            FeedTaskResult::Search(range) => {
-                let released = state.release(&range, AssignedTask::Search);
+            FeedTaskResult::ReplicaSearch(range) => {
+                let released = state.release(&range, AssignedTask::ReplicaSearch);
                 state.ranges_to_poll.extend(released);
                 return Vec::new();
             }
         };
-        self.partial_polls -= usize::from(spans.len() < POLL_SPANS_MAX.get());
+        self.underfilled_polls_in_flight -= usize::from(spans.len() < POLL_SPANS_MAX.get());
         let poll = AssignedTask::Poll(number);
         let has_failed = response.is_none();
         probe!(Watches, has_failed, "the poll of a watch gets no answer");
@@ -305,9 +305,9 @@ impl FeedWorker {
                 PollOutcome::Compacted => {
                     state.release(&range, poll).iter().for_each(|released| self.start_history_search(state, released))
                 }
-                PollOutcome::Elsewhere(route)
+                PollOutcome::NotServedHere(route)
                     if self.feeds.router.record_redirect(&range.start, store, route.as_deref()) => {}
-                PollOutcome::Elsewhere(_) => state
+                PollOutcome::NotServedHere(_) => state
                     .release(&range, poll)
                     .iter()
                     .for_each(|released| self.start_leader_search(state, released, NO_LEADER_BACKOFF)),
@@ -323,13 +323,13 @@ impl FeedWorker {
     }
 
     fn start_leader_search(&mut self, state: &mut FeedState, range: &KeyRange, min_duration: Duration) {
-        state.assign(range, AssignedTask::Search);
+        state.assign(range, AssignedTask::ReplicaSearch);
         self.in_flight
             .extend(state.spans(range).map(|span| self.feeds.clone().find_leader(span, min_duration).boxed()));
     }
 
     fn start_history_search(&mut self, state: &mut FeedState, range: &KeyRange) {
-        state.assign(range, AssignedTask::Search);
+        state.assign(range, AssignedTask::ReplicaSearch);
         self.in_flight.extend(state.spans(range).map(|span| self.feeds.clone().find_changes(span).boxed()));
     }
 }

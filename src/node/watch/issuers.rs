@@ -28,9 +28,9 @@ use crate::error::Error;
 /// The bits of a resume token's `cluster` field that hold the cluster id. The remaining bits identify the node
 /// incarnation that issued the token. The two share a field because released clients decode and re-encode tokens, so a
 /// new field would break them.
-const CLUSTER_BITS: u64 = (1 << 24) - 1;
+const CLUSTER_ID_MASK: u64 = (1 << 24) - 1;
 /// Flag bit that is set in every [`TokenIssuer`] and in no cluster id, to tell the two apart.
-const HAS_ISSUER: u64 = 1 << 63;
+const ISSUER_FLAG_BIT: u64 = 1 << 63;
 /// Maximum number of other nodes' incarnations that a node remembers in order to validate the resume tokens that they
 /// issued.
 const PEER_ISSUERS_MAX: usize = 4096;
@@ -47,7 +47,7 @@ pub(crate) struct TokenIssuer(pub u64);
 
 impl TokenIssuer {
     pub fn new(node: NodeToken, incarnation: Incarnation) -> TokenIssuer {
-        TokenIssuer((xxh3_64_with_seed(&incarnation.0.to_le_bytes(), node.0) | HAS_ISSUER) & !CLUSTER_BITS)
+        TokenIssuer((xxh3_64_with_seed(&incarnation.0.to_le_bytes(), node.0) | ISSUER_FLAG_BIT) & !CLUSTER_ID_MASK)
     }
 
     /// Extracts the issuer from a token's `cluster` field, or returns `None` if the field holds only the cluster id.
@@ -55,12 +55,12 @@ impl TokenIssuer {
     pub fn from_cluster_field(cluster: u64, own: ClusterId) -> Result<Option<TokenIssuer>, Error> {
         if cluster == own.0 {
             Ok(None)
-        } else if cluster & HAS_ISSUER == 0 {
+        } else if cluster & ISSUER_FLAG_BIT == 0 {
             Err(Error::invalid(format!("the token belongs to cluster {cluster}, but this is cluster {}", own.0)))
-        } else if cluster & CLUSTER_BITS != own.0 & CLUSTER_BITS {
+        } else if cluster & CLUSTER_ID_MASK != own.0 & CLUSTER_ID_MASK {
             Err(Error::invalid(format!("the token belongs to another cluster, but this is cluster {}", own.0)))
         } else {
-            Ok(Some(TokenIssuer(cluster & !CLUSTER_BITS)))
+            Ok(Some(TokenIssuer(cluster & !CLUSTER_ID_MASK)))
         }
     }
 }
@@ -98,9 +98,9 @@ impl IssuerRegistry {
 impl Watches {
     /// Returns the `cluster` field for tokens that this node issues: its current incarnation's hash combined with the
     /// cluster id.
-    pub(super) fn cluster_with_issuer(&self) -> u64 {
+    pub(super) fn cluster_id_with_issuer_hash(&self) -> u64 {
         let issuer = *lock(&self.issuers.0).own.last().expect("the data directory lists the current incarnation");
-        issuer.0 | (self.router.cluster().0 & CLUSTER_BITS)
+        issuer.0 | (self.router.cluster().0 & CLUSTER_ID_MASK)
     }
 
     /// Returns whether this node knows the incarnation `issuer`, without asking other nodes.

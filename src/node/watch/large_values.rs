@@ -29,7 +29,7 @@ pub(crate) struct LargeValueCache {
 
 /// The encoded `put` event of a large value, up to the fields that differ between watchers.
 pub(crate) struct LargeValue {
-    text: OnceLock<Box<[u8]>>,
+    encoded_event: OnceLock<Box<[u8]>>,
     /// The memory that a watcher reserved for the text. It is released when the last watcher drops the value.
     pub reservation: OnceLock<Arc<dyn Send + Sync>>,
     total_bytes: Arc<AtomicUsize>,
@@ -68,12 +68,12 @@ impl LargeValueCache {
         by_version.retain(|_, large_value| large_value.strong_count() > 0);
         let known = by_version.entry((key.clone(), version)).or_default();
         let new =
-            || LargeValue { text: OnceLock::new(), reservation: OnceLock::new(), total_bytes: self.bytes.clone() };
+            || LargeValue { encoded_event: OnceLock::new(), reservation: OnceLock::new(), total_bytes: self.bytes.clone() };
         let large_value = known.upgrade().unwrap_or_else(|| Arc::new(new()));
         *known = Arc::downgrade(&large_value);
         // Unlock before encoding, which takes milliseconds and must not block the watchers of other values.
         drop(by_version);
-        large_value.text.get_or_init(|| {
+        large_value.encoded_event.get_or_init(|| {
             let mut text = Vec::with_capacity(encoded_len(key, version, value));
             write_text(&mut text, key, version, value).expect("writing to a Vec cannot fail");
             self.bytes.fetch_add(text.len(), Relaxed);
@@ -115,7 +115,7 @@ fn encoded_len(key: &Bytes, version: u64, value: &[u8]) -> usize {
 
 impl LargeValue {
     pub fn text(&self) -> &[u8] {
-        self.text.get().map_or(&[], |text| text)
+        self.encoded_event.get().map_or(&[], |text| text)
     }
 }
 

@@ -93,7 +93,7 @@ pub enum TokenFormat {
     /// deltas in later events.
     Full,
     /// A token that is compressed if necessary, so that it fits into a URL or a header.
-    Bounded,
+    LengthLimited,
 }
 
 impl Watches {
@@ -123,7 +123,7 @@ impl Watches {
 fn require_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Error> {
     let denied = |reason| Error::denied(format!("the user {:?} {reason}", caller.name()));
     for range in ranges {
-        if !range.subtract(caller.readable(range.clone())?).is_empty() {
+        if !range.subtract(caller.readable_ranges(range.clone())?).is_empty() {
             return Err(denied("may not read all keys of this watch"));
         }
     }

@@ -14,7 +14,7 @@ use matrixkv_base::{
     invariant::invariant,
     mutex::lock,
     types::KeyRange,
-    wire::{ChangeEvent, ChangeKind, Found, Span},
+    wire::{ChangeEvent, ChangeKind, FoundValue, Span},
 };
 use matrixkv_client::api::watch::{Code, Event};
 use tokio::sync::Notify;
@@ -30,7 +30,7 @@ const IDLE_QUEUE_CAPACITY: usize = 8;
 /// Lower bound for the byte limit of one watcher's queue.
 const QUEUE_BYTES_MIN: usize = 4 << 10;
 /// Lower bound for the byte limit of all queued events on a node.
-const TOTAL_BYTES_MIN: usize = 1 << 20;
+const NODE_QUEUE_BYTES_MIN: usize = 1 << 20;
 
 /// Accounts for the memory of all queued events on this node. An event is charged once, however many queues hold it.
 pub(crate) struct EventMemory {
@@ -50,7 +50,7 @@ impl EventMemory {
         EventMemory {
             used: AtomicUsize::new(0),
             large_values: LargeValueCache::default(),
-            bytes_max: history.max(TOTAL_BYTES_MIN),
+            bytes_max: history.max(NODE_QUEUE_BYTES_MIN),
             queue_bytes_max: (history / 4).max(QUEUE_BYTES_MIN),
         }
     }
@@ -107,13 +107,13 @@ impl EncodedEvent {
     /// Encodes a row from a page of a watch's initial list.
     pub fn from_row(
         key: Bytes,
-        found: Found,
+        found: FoundValue,
         page: &Arc<KeyRange>,
         revision: u64,
         memory: &Arc<EventMemory>,
     ) -> EncodedEvent {
         let keys = KeyRange::of_key(&key);
-        let Found { value, version, millis_left } = found;
+        let FoundValue { value, version, millis_left } = found;
         let event = Event::Put { key, value, version, ttl_ms: millis_left, listed: true };
         EncodedEvent::new(&event, keys, page, revision, false, memory)
     }
@@ -167,9 +167,9 @@ pub(super) fn affected_keys(change: &ChangeEvent) -> KeyRange {
 pub(crate) struct Gap {
     pub range: KeyRange,
     /// Changes up to this revision were delivered before the gap.
-    pub from: u64,
+    pub from_revision: u64,
     /// Changes after this revision follow the gap. Lower than `from` if a recovery rolled back writes.
-    pub to: u64,
+    pub to_revision: u64,
 }
 
 /// An element of a watcher's queue: an event to send, or an update of its position.

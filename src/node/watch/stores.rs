@@ -24,7 +24,7 @@ const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("watch-shards", 16);
 /// Time allowed for a store's response to a poll, in addition to the poll's wait time and one tick.
 const POLL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long a follower may take to catch up when it is polled for changes that the leader no longer has.
-const FOLLOWER_WAIT: Duration = Duration::from_millis(300);
+const FOLLOWER_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A client for the watch requests to stores.
 #[derive(Clone)]
@@ -101,7 +101,7 @@ impl WatchStoreClient {
     pub async fn poll_all_replicas(&self, span: &Span) -> Vec<SpanUpdate> {
         let route = self.router.routes().find_before(&span.range.start).cloned();
         let peers = route.map(|route| route.shard.peers).unwrap_or_default();
-        let polls = peers.iter().map(|peer| self.poll(peer.store, vec![span.clone()], FOLLOWER_WAIT, true));
+        let polls = peers.iter().map(|peer| self.poll(peer.store, vec![span.clone()], FOLLOWER_CATCH_UP_TIMEOUT, true));
         let mut responses: stream::FuturesUnordered<_> = polls.collect();
         let mut lost: Option<Vec<SpanUpdate>> = None;
         while let Some(parts) = responses.next().await {
@@ -140,7 +140,7 @@ impl WatchStoreClient {
                     PollOutcome::Compacted => {
                         compacted = compacted.or(Some(Span { range: part.range, revision: from }))
                     }
-                    PollOutcome::Elsewhere(route) => {
+                    PollOutcome::NotServedHere(route) => {
                         _ = self.router.record_redirect(&part.range.start, store, route.as_deref())
                     }
                 }

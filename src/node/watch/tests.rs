@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     config::Config,
     types::reserved::RESERVED,
-    wire::{ChangeEvent, ChangeKind, Found, Span},
+    wire::{ChangeEvent, ChangeKind, FoundValue, Span},
 };
 use matrixkv_client::api::watch::{Event, Message, Parser, Position, RangeMap};
 use proptest::{collection::vec, prelude::*};
@@ -118,7 +118,7 @@ fn long_resume_token_is_sent_as_deltas_until_it_is_short_again() {
 #[test]
 fn initial_list_resumes_after_its_last_row_and_skips_older_changes() {
     let page = Arc::new(range(0, KEYS));
-    let found = Found { version: 3, millis_left: None, value: "v".into() };
+    let found = FoundValue { version: 3, millis_left: None, value: "v".into() };
     let row =
         |key| QueueEntry::Row(Arc::new(EncodedEvent::from_row(vec![key].into(), found.clone(), &page, 7, &memory())));
     let change = |revision| ChangeEvent { revision, key: vec![5].into(), kind: ChangeKind::Delete };
@@ -137,7 +137,7 @@ fn initial_list_resumes_after_its_last_row_and_skips_older_changes() {
 
 #[test]
 fn read_again_is_sent_only_for_keys_that_missed_changes() {
-    let gap = |from, to| [QueueEntry::Gap(Arc::new(Gap { range: KeyRange::all(), from, to }))];
+    let gap = |from, to| [QueueEntry::Gap(Arc::new(Gap { range: KeyRange::all(), from_revision: from, to_revision: to }))];
     let read_again = |start, end| Event::ReadAgain { start: vec![start].into(), end: vec![end].into() };
     let revisions = || [3, 5, UNWATCHED_REVISION].into_iter().chain([9; KEYS as usize]).map(Some);
     assert_eq!(events(token(revisions(), false), &gap(5, 9)), [read_again(0, 2)]);
@@ -155,7 +155,7 @@ fn read_again_up_to_the_etcd_range_reports_the_end_key_of_the_watch() {
     spans.set(RESERVED, &[], Some(UNWATCHED_REVISION));
     let all =
         Token { cluster: 1, start: Vec::new(), end: Vec::new(), has_initial_list: false, is_listing: false, spans };
-    let gap = QueueEntry::Gap(Arc::new(Gap { range: before, from: 5, to: 9 }));
+    let gap = QueueEntry::Gap(Arc::new(Gap { range: before, from_revision: 5, to_revision: 9 }));
     assert_eq!(events(all, &[gap]), [Event::ReadAgain { start: Bytes::new(), end: Bytes::new() }]);
 }
 
@@ -166,7 +166,7 @@ fn listed_rows_and_changes_share_the_encoding_of_a_large_value() {
     let key = Bytes::from(vec![5]);
     let value = Bytes::from([&[0xff][..], &vec![b'v'; 200_000]].concat());
     let row = |millis_left| {
-        let found = Found { version: 3, millis_left, value: value.clone() };
+        let found = FoundValue { version: 3, millis_left, value: value.clone() };
         QueueEntry::Row(Arc::new(EncodedEvent::from_row(key.clone(), found, &page, 1, &memory)))
     };
     let change = |version| {
@@ -191,7 +191,7 @@ fn latest_event_id_never_marks_a_delivered_row_as_unlisted() {
     cursor.is_shard_boundary = Some(Box::new(|_| true));
     let mut last_id = String::new();
     for key in 0..KEYS {
-        let found = Found { version: 1, millis_left: None, value: "v".into() };
+        let found = FoundValue { version: 1, millis_left: None, value: "v".into() };
         let row =
             EncodedEvent::from_row(vec![key].into(), found, &Arc::new(range(key, key + 1)), key.into(), &memory());
         cursor.apply_entry(&QueueEntry::Row(Arc::new(row)));

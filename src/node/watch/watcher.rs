@@ -146,7 +146,7 @@ impl Watcher {
         }
         let output = mem::take(&mut self.cursor.output);
         self.token_changed |= output.events > 0;
-        self.watches.metrics.watch_events(output.events, output.read_again_events);
+        self.watches.metrics.record_watch_events(output.events, output.read_again_events);
         Some(output.into_chunks())
     }
 
@@ -253,7 +253,7 @@ impl Watcher {
 
     /// Stops watching the etcd layer's key range if that range has become reserved. Returns whether it is reserved.
     async fn unwatch_etcd_range_if_reserved(&mut self) -> Result<bool, Error> {
-        let is_reserved = self.watches.router.is_reserved().await?;
+        let is_reserved = self.watches.router.is_etcd_range_reserved().await?;
         if is_reserved {
             self.overlaps_etcd_range = false;
             self.cursor.unwatch(&KeyRange::of_prefix(RESERVED));

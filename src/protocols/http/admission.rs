@@ -23,7 +23,7 @@ pub(super) async fn call_with_limits<F: Future<Output = Response>>(
 ) -> Response {
     let response = match request.uri().path() {
         "/scan" | "/export" => serve_scan_page(gateway, call(request)).await,
-        "/ui/events" => return serve_console_events(&gateway.budget.consoles, call(request)).await,
+        "/ui/events" => return serve_console_events(&gateway.budget.console_streams, call(request)).await,
         "/watch" | "/delete-range" => return call(request).await,
         // These routes need no token, and their responses are short or constant.
         "/" | "/health" | "/ready" | "/version" | "/openapi.json" => Ok(call(request).await),

@@ -223,7 +223,7 @@ impl Handler for ApiHandler {
         )
     }
 
-    fn prefers_close(head: &[u8]) -> bool {
+    fn closes_connection_on_overload(head: &[u8]) -> bool {
         event_source::may_be_event_source(head)
     }
 

@@ -26,7 +26,7 @@ use http::{HeaderName, StatusCode, header, request::Parts};
 use matrixkv_base::{
     planted,
     probe::probe,
-    wire::{ConditionResult, Found, Op, OpResult, ReadDetail},
+    wire::{ConditionResult, FoundValue, Op, OpResult, ReadDetail},
 };
 use matrixkv_client::api::batch::{MEDIA_TYPE, append_field, field_bytes_max};
 use matrixkv_node::{
@@ -189,7 +189,7 @@ impl BatchResponseWriter {
         self.json.extend_from_slice(b"}\n");
     }
 
-    fn write_value(&mut self, Found { value, version, millis_left }: &Found) {
+    fn write_value(&mut self, FoundValue { value, version, millis_left }: &FoundValue) {
         self.json.reserve(value.len() + LINE_OVERHEAD_BYTES);
         self.write_formatted(format_args!(r#","status":200,"version":"{version}""#));
         if let Some(millis) = millis_left {
@@ -198,7 +198,7 @@ impl BatchResponseWriter {
         append_field(&mut self.json, "value", value);
     }
 
-    fn write_write_result(&mut self, ConditionResult { is_done, version }: ConditionResult) {
+    fn write_write_result(&mut self, ConditionResult { is_applied: is_done, version }: ConditionResult) {
         if is_done {
             self.json.extend_from_slice(br#","status":200"#);
         } else {

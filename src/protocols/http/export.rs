@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::{StatusCode, Uri};
 use matrixkv_base::{
     types::{ClusterVersion, Incarnation, StoreId, User},
-    wire::{ConsistentSnapshotId, Exported, PinnedViewId},
+    wire::{ConsistentSnapshotId, ExportedPage, PinnedViewId},
 };
 use matrixkv_client::{
     api::{
@@ -76,24 +76,24 @@ async fn export_page(gateway: &Exporter, params: Result<ExportParams, ApiError>)
 /// that view.
 pub(super) fn write_page(
     gateway: &Gateway,
-    mut page: Exported,
+    mut page: ExportedPage,
     is_from_snapshot: bool,
 ) -> Result<Response, PoolExhausted> {
-    const START: &str = r#"{"rows":""#;
+    const JSON_PREFIX: &str = r#"{"rows":""#;
     let mut json = JsonBuilder::new(gateway);
     json.set_expected_len(page.rows.iter().map(|(key, value)| key.len() + value.len() + r"\t\n".len()).sum());
-    json.push_raw(START);
+    json.push_raw(JSON_PREFIX);
     for (key, value) in std::mem::take(&mut page.rows) {
-        json.push_escaped(StringEncoding::Row, &key)?;
+        json.push_escaped(StringEncoding::ExportRowFormat, &key)?;
         json.push_raw(r"\t");
-        json.push_escaped(StringEncoding::Row, &value)?;
+        json.push_escaped(StringEncoding::ExportRowFormat, &value)?;
         json.push_raw(r"\n");
     }
     let mut rest = Page { ttls: page.ttls.take().unwrap_or_default(), cluster_id: gateway.cluster().0, ..page.into() };
     if let Some(next) = rest.next.as_mut().filter(|_| is_from_snapshot) {
         next.view.clear();
     }
-    json.push_remaining_fields(START, &rest);
+    json.push_remaining_fields(JSON_PREFIX, &rest);
     json.finish()
 }
 
@@ -133,7 +133,7 @@ pub(super) async fn backup_command(gateway: Exporter, body: Body) -> Result<Resp
                 "some nodes run a build without this command, or hold the upgrade open",
             ));
         }
-        BackupCommand::Restore { generation } => gateway.skip_generations(generation).await?,
+        BackupCommand::Restore { generation } => gateway.raise_generation_above(generation).await?,
     }
     Ok(ok_response())
 }

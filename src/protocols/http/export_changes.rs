@@ -42,7 +42,7 @@ pub(super) async fn revisions(gateway: Exporter, body: Body) -> Result<Response,
         locked: escape_all(&entry.locked),
     });
     let times = found.times.iter().map(|entry| (entry.shard.0, entry.time)).collect();
-    let stamp = found.times.iter().map(|entry| entry.stamp).max();
+    let stamp = found.times.iter().map(|entry| entry.ttl_base_unix_millis).max();
     let cluster_id = gateway.cluster().0;
     Ok(json(
         StatusCode::OK,
@@ -56,7 +56,7 @@ pub(super) async fn changes(gateway: Exporter, body: Body) -> Result<Response, A
     let ChangesRequest { cut, range, after } = read_request(&gateway, body).await?;
     let changed = gateway.changed_keys(parse::snapshot_id(&cut)?, parse_range(&range)?, after).await?;
     let ranges = changed.ranges.iter().map(EscapedRange::from).collect();
-    let page = ChangesPage { keys: escape_all(&changed.keys), ranges, next: changed.next, error: String::new() };
+    let page = ChangesPage { keys: escape_all(&changed.keys), ranges, next: changed.next_page_revision, error: String::new() };
     Ok(json(StatusCode::OK, &page))
 }
 

@@ -37,7 +37,7 @@ pub(super) enum StringEncoding {
     Text,
     Base64,
     /// The text format of exported rows, see [`row_format::escape`].
-    Row,
+    ExportRowFormat,
 }
 
 /// Builds a JSON response incrementally, and reserves memory for it as it grows.
@@ -181,7 +181,7 @@ impl StringEncoding {
         let is_boundary = |end: &usize| rest.get(*end).is_none_or(|byte| byte & 0xc0 != 0x80);
         let end = match self {
             StringEncoding::Base64 => len_max,
-            StringEncoding::Text | StringEncoding::Row => {
+            StringEncoding::Text | StringEncoding::ExportRowFormat => {
                 (0..=len_max).rev().take(4).find(is_boundary).unwrap_or(len_max)
             }
         };
@@ -197,7 +197,7 @@ impl StringEncoding {
         let may_be_plain = match self {
             StringEncoding::Text => true,
             StringEncoding::Base64 => false,
-            StringEncoding::Row => !bytes.starts_with(b"#"),
+            StringEncoding::ExportRowFormat => !bytes.starts_with(b"#"),
         };
         if may_be_plain && bytes.iter().fold(true, |are_plain, byte| are_plain & is_plain(*byte)) {
             // Reserve a little extra, so that the rest of a short response fits without another allocation.
@@ -208,21 +208,21 @@ impl StringEncoding {
         let text = match self {
             StringEncoding::Text => str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Into::into),
             StringEncoding::Base64 => BASE64_STANDARD.encode(bytes).into(),
-            StringEncoding::Row => row_format::escape(bytes).into(),
+            StringEncoding::ExportRowFormat => row_format::escape(bytes).into(),
         };
         out.reserve(text.len() + 64);
         if matches!(self, StringEncoding::Base64) {
             return out.extend_from_slice(text.as_bytes());
         }
-        text.serialize(&mut serde_json::Serializer::with_formatter(out, Unquoted))
+        text.serialize(&mut serde_json::Serializer::with_formatter(out, UnquotedStringFormatter))
             .expect("writing to a Vec cannot fail");
     }
 }
 
 /// A JSON formatter that omits the quotes around strings.
-struct Unquoted;
+struct UnquotedStringFormatter;
 
-impl Formatter for Unquoted {
+impl Formatter for UnquotedStringFormatter {
     fn begin_string<W: ?Sized + io::Write>(&mut self, _: &mut W) -> io::Result<()> {
         Ok(())
     }
@@ -270,7 +270,7 @@ mod tests {
     fn ascii_fast_path_matches_general_row_escaping() {
         for row in (0..0x80).flat_map(|byte| [[byte, b'v'], [b'v', byte]]) {
             let mut json = Vec::new();
-            StringEncoding::Row.write(&row, &mut json);
+            StringEncoding::ExportRowFormat.write(&row, &mut json);
             assert_eq!([b"\"", &json[..], b"\""].concat(), serde_json::to_vec(&row_format::escape(&row)).unwrap());
         }
     }
@@ -284,7 +284,7 @@ mod tests {
             for (encoding, whole) in [
                 (StringEncoding::Text, String::from_utf8_lossy(&value).into_owned()),
                 (StringEncoding::Base64, BASE64_STANDARD.encode(&value)),
-                (StringEncoding::Row, row_format::escape(&value)),
+                (StringEncoding::ExportRowFormat, row_format::escape(&value)),
             ] {
                 let mut rest = value.clone();
                 let mut json = b"\"".to_vec();

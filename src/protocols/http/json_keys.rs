@@ -22,7 +22,7 @@ use super::{
 
 pub(super) async fn set(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let ttl = parse::query_ttl(&head.uri, true, "/set takes ttl=DURATION; key and value are in its body")?;
-    write(gateway, head, ttl, body, parse::set).await
+    write(gateway, head, ttl, body, parse::parse_set_body).await
 }
 
 pub(super) async fn delete(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {

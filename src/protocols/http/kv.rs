@@ -10,7 +10,7 @@ use http::{HeaderMap, Method, StatusCode, Uri, header, request::Parts};
 use hyper::body::Body as _;
 use matrixkv_base::{
     probe::probe_each,
-    wire::{Edit, Found, Read, ReadDetail, Ttl},
+    wire::{Edit, FoundValue, Read, ReadDetail, Ttl},
 };
 pub(super) use matrixkv_client::KEY_PATH as PATH;
 use matrixkv_node::gateway::Gateway;
@@ -136,7 +136,7 @@ async fn get(
     };
     // Respond in the JSON format of a read. Its `found` field lets a client tell a missing key from an unknown path,
     // which also gets a 404.
-    let Some(Found { version, millis_left, value }) = found else {
+    let Some(FoundValue { version, millis_left, value }) = found else {
         return Ok(key_read_error(&ApiError::new(StatusCode::NOT_FOUND, name, "the key is missing")));
     };
     let tag = format_etag(version);

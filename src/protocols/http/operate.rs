@@ -73,12 +73,12 @@ pub(super) async fn fetch_operators(gateway: &Viewer) -> Result<Operators, Error
     Ok(Operators {
         running: listed.running.into_iter().map(operator).collect(),
         recent: listed.recent.into_iter().map(operator).collect(),
-        decisions: listed.decisions.into_iter().map(decision).collect(),
-        total: listed.total,
+        decisions: listed.recent_store_decisions.into_iter().map(decision).collect(),
+        total: listed.started_count,
     })
 }
 
-fn operator(OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms, end }: OperatorInfo) -> Operator {
+fn operator(OperatorInfo { shard, kind, steps, completed_steps: done, reason, outcome, age_ms, end }: OperatorInfo) -> Operator {
     let end = end.map_or("", <&str>::from).into();
     Operator { shard: shard.0, kind, steps, done, reason, outcome, end, age_ms }
 }

@@ -22,7 +22,7 @@ pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempote
 pub(super) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 
 /// Parses the body of `POST /set` into the key and the change.
-pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
+pub(super) fn parse_set_body(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
     let mut fields = fields(body, &["key", "value"])?;
     let key = key_field(&mut fields, limits)?;
     let value = take_string_field(&mut fields, "value", &key)?;
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn a_valid_set_body_is_parsed_unchanged() {
         for body in [r#"{"key":"kä","value":""}"#, "\u{feff}{\"value\":\"\",\"key\":\"kä\",\"key\":\"kä\"}\r\n"] {
-            assert_eq!(set(body.as_bytes(), &limits()), Ok(("kä".into(), Edit::Put(bytes::Bytes::new()))));
+            assert_eq!(parse_set_body(body.as_bytes(), &limits()), Ok(("kä".into(), Edit::Put(bytes::Bytes::new()))));
         }
     }
 
@@ -302,11 +302,11 @@ mod tests {
             (b"{\"key\":\"k\",\"value\":[true,-1,0.5,{\"a\":1}]}", "k", "value: must be a JSON string"),
             (b"{\"key\":\"k\",\"value\":\"v\"} x", "", "trailing"),
         ] {
-            let (status, echoed, error) = error_of(set(body, &limits()));
+            let (status, echoed, error) = error_of(parse_set_body(body, &limits()));
             assert_eq!((status, echoed.as_str()), (400, key), "{error}");
             assert!(error.contains(part), "{error:?} does not say {part:?}");
         }
-        let (status, key, error) = error_of(set(b"{\"key\":\"k\",\"value\":\"12345678901\"}", &limits()));
+        let (status, key, error) = error_of(parse_set_body(b"{\"key\":\"k\",\"value\":\"12345678901\"}", &limits()));
         assert_eq!((status, key.as_str()), (413, "k"), "{error}");
     }
 

@@ -38,7 +38,7 @@ pub(super) async fn watch(
         };
         let start = keys::watch_start(request, &headers, &gateway.limits)?;
         let _in_flight = gateway.admit("watch").map_err(|full| ApiError::for_key("", full))?;
-        let token_format = if method == Method::POST { TokenFormat::Full } else { TokenFormat::Bounded };
+        let token_format = if method == Method::POST { TokenFormat::Full } else { TokenFormat::LengthLimited };
         let watcher = gateway.watch(start, token_format).await?;
         let mut response = (event_source::HEADERS, [(header::CONNECTION, "close")], ()).into_response();
         if method != Method::HEAD {

@@ -23,10 +23,10 @@ fn describe(
     RecoveryPreview {
         survivors,
         unresponsive,
-        still_running,
+        running_stores_declared_lost: still_running,
         with_quarantined_files,
         shards,
-        provisional_ranges,
+        ranges_with_provisional_outcome: provisional_ranges,
         at_risk_keys,
         prophet_keeps_quorum,
         user_count,

@@ -32,14 +32,14 @@ fn describe(restore: &NodeRestoreState) -> Restored {
     let named = |store: &StoreInfo| NamedStore { store_id: store.id.0, name: store.name.clone() };
     let keys = |loss: &RestoreLoss| LostKeys {
         range: Range::new(&loss.range.start, &loss.range.end),
-        is_empty: loss.is_empty,
+        is_empty: loss.is_entirely_lost,
     };
     match (&restore.wait, &restore.record.plan) {
         (Some(wait), _) => Restored {
             name: wait.name().into(),
             state: RestoreState::Waiting,
             missing: wait.missing().iter().map(named).collect(),
-            given_up: wait.given_up().iter().map(named).collect(),
+            given_up: wait.stores_declared_lost().iter().map(named).collect(),
             losses: wait.losses().iter().map(keys).collect(),
             why: wait.wait_reason(),
         },

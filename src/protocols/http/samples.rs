@@ -2,7 +2,7 @@
 
 use matrixkv_base::{
     types::Instant,
-    wire::{LoadSample, Recorded, TelemetryCursor},
+    wire::{LoadSample, RecordContent, TelemetryCursor},
 };
 use matrixkv_node::metrics::{
     latency_buckets,
@@ -69,8 +69,8 @@ impl SamplesEvent {
             let mut samples = Vec::new();
             for record in records {
                 cursor.insert(info.id, record.number);
-                if let Recorded::Sample(sample) = record.content {
-                    let LoadSample { window_ms, requests, errors, cpu_ms, memory, available } = sample;
+                if let RecordContent::RecordContent(sample) = record.content {
+                    let LoadSample { window_ms, requests_by_latency_bucket: requests, errors, cpu_ms, memory, available } = sample;
                     let at = record.at.saturating_add(epoch);
                     samples.push(Sample { at, window: window_ms, requests, errors, cpu: cpu_ms, memory, available });
                 }

@@ -47,17 +47,17 @@ fn encode_page(
     detail: ScanDetail,
     order: Order,
 ) -> Result<Response, Error> {
-    const START: &str = r#"{"rows":["#;
+    const RESPONSE_PREFIX: &str = r#"{"rows":["#;
     let mut json = JsonBuilder::new(gateway);
     json.set_expected_len(
         rows.iter().map(|(key, value)| r#",{"key":"","value":""}"#.len() + key.len() + value.len()).sum(),
     );
-    json.push_raw(START);
+    json.push_raw(RESPONSE_PREFIX);
     for (index, (key, value)) in rows.iter().enumerate() {
         json.field(if index == 0 { r#"{"key""# } else { r#",{"key""# }, StringEncoding::Text, key)?;
         if detail == ScanDetail::Values {
             json.value(value)?;
-        } else if detail == ScanDetail::Timed {
+        } else if detail == ScanDetail::ValuesWithTtls {
             write_value_with_ttl(&mut json, value)?;
         }
         json.base64_field_if_binary(r#","key-base64""#, key)?;
@@ -66,7 +66,7 @@ fn encode_page(
     // Pass the page's last key only for an ascending scan. `next_key_as_text` may resume from the successor of that
     // key, and a descending scan has already returned the keys from there on.
     let last = rows.last().filter(|_| order == Order::Ascending).map(|(key, _)| &key[..]);
-    json.push_remaining_fields(START, &continuation_fields(next, last, snapshot));
+    json.push_remaining_fields(RESPONSE_PREFIX, &continuation_fields(next, last, snapshot));
     Ok(json.finish()?)
 }
 
@@ -124,7 +124,7 @@ pub(super) async fn scan(Authorized(gateway): Authorized, uri: Uri, headers: Hea
         Err(error) => return error_response(&error),
     };
     let is_timed = headers.contains_key(WANT_TTLS_HEADER.0) && !gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS);
-    let detail = if is_timed && detail == ScanDetail::Values { ScanDetail::Timed } else { detail };
+    let detail = if is_timed && detail == ScanDetail::Values { ScanDetail::ValuesWithTtls } else { detail };
     let bytes_max = SCAN_BYTES_MAX.get();
     // A consistent snapshot cannot count keys without returning them. Fetch the keys instead, and cap their number,
     // since they are held in memory.

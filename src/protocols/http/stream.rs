@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use matrixkv_base::log;
 use matrixkv_env::{ByteStream, Platform, within};
-use matrixkv_node::{port::Takeover, watch::Watcher};
+use matrixkv_node::{port::ConnectionTakeover, watch::Watcher};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// How long a write may make no progress before the connection is closed, if the node is short of memory for watchers.
@@ -17,9 +17,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a response extension that takes over the connection, and streams the events of `watcher` as the body.
-pub(super) fn events(env: Platform, watcher: Watcher) -> Takeover {
+pub(super) fn events(env: Platform, watcher: Watcher) -> ConnectionTakeover {
     let watcher = Box::new(watcher);
-    Takeover::new(move |stream, head, is_chunked| {
+    ConnectionTakeover::new(move |stream, head, is_chunked| {
         Box::pin(WatchResponseWriter { head, is_chunked, watcher }.run(env, stream))
     })
 }

@@ -33,7 +33,7 @@ pub(super) async fn collect(gateway: &Admin) -> Top {
     let mut all = Top::default();
     let mut rates = <[BTreeMap<Bytes, (f64, f64)>; 3]>::default();
     for (info, top) in tops {
-        let Some(wire::Top { window, busiest, slow }) = top else {
+        let Some(wire::Top { window, busiest_users_addresses_keys: busiest, slow }) = top else {
             all.missing_nodes.push(info.name);
             continue;
         };
@@ -89,7 +89,7 @@ fn slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, S
 
 /// Describes in words where a slow request spent its time.
 fn describe_time_spent(attempts: SlowAttempts, names: &BTreeMap<StoreId, String>) -> String {
-    let SlowAttempts { queued, earlier_attempts: (count, before), retry_reason, last_attempt: (store, waited) } =
+    let SlowAttempts { queue_time: queued, earlier_attempts: (count, before), retry_reason, last_attempt: (store, waited) } =
         attempts;
     let store = names.get(&store).map_or("a store", String::as_str);
     let parts = [

@@ -2,7 +2,7 @@
 
 use axum_core::{body::Body, response::Response};
 use http::request::Parts;
-use matrixkv_base::wire::{Edit, Found, Program, ProgramResult, Step, StepResult, WriteId};
+use matrixkv_base::wire::{Edit, FoundValue, Program, ProgramResult, Step, StepResult, WriteId};
 use matrixkv_node::{budget::PoolExhausted, error::Error, gateway::Gateway};
 use smallvec::SmallVec;
 
@@ -97,7 +97,7 @@ fn encode_response(
 fn write_result(json: &mut JsonBuilder<'_>, result: StepResult, has_number: bool) -> Result<(), PoolExhausted> {
     match result {
         StepResult::Found(None) => write_found_and_version(json, false, None),
-        StepResult::Found(Some(Found { value, version, millis_left })) => {
+        StepResult::Found(Some(FoundValue { value, version, millis_left })) => {
             write_found_and_version(json, true, Some(version));
             json.value(&value)?;
             if let Some(millis) = millis_left {

@@ -47,7 +47,7 @@ fn upgrade_response(upgrade: Result<Upgrade, ApiError>) -> Response {
 /// The error is retryable if Prophet's leader has had no heartbeat from that store yet, and the store is not down. A
 /// new leader then has only the store's persisted record, which may predate the node's upgrade.
 fn require_newest_builds(stores: &[StoreInfo], newest: u16) -> Result<(), ApiError> {
-    let older = stores.iter().filter(|store| !store.state.is_gone() && store.actual_build().0 < newest);
+    let older = stores.iter().filter(|store| !store.state.is_gone() && store.newest_supported_version().0 < newest);
     let (confirmed, unconfirmed): (Vec<_>, Vec<_>) =
         older.partition(|store| store.heartbeat_age_ms.is_some() || store.state == StoreState::Down);
     let names = |stores: &[&StoreInfo]| Vec::from_iter(stores.iter().map(|store| store.name.as_str())).join(", ");
@@ -71,12 +71,12 @@ fn versions(gateway: &Viewer, status: &ClusterStatus) -> Result<Upgrade, ApiErro
     let node = |store: &StoreInfo| UpgradedNode {
         store_id: store.id.0,
         name: store.name.clone(),
-        build: store.actual_build().0,
+        build: store.newest_supported_version().0,
         folder: store.data_dir_version.0,
         holds: store.held_build.is_some(),
     };
     let nodes: Vec<_> = status.stores.iter().filter(|store| !store.state.is_gone()).map(node).collect();
-    let newest_version = nodes.iter().map(|node| node.build).fold(gateway.status.upgrade.build().0, u16::max);
+    let newest_version = nodes.iter().map(|node| node.build).fold(gateway.status.upgrade.newest_supported_version().0, u16::max);
     let requests_finish = |store: &StoreInfo| store.upgrade_target.is_some() && !store.state.is_gone();
     let is_requested = gateway.status.upgrade.is_finishing() || status.stores.iter().any(requests_finish);
     let finishing = is_requested && version.0 < newest_version;

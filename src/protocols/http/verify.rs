@@ -39,7 +39,7 @@ async fn progress_response(gateway: &Viewer, reports: Vec<(StoreInfo, Option<Dis
     let mut replicas = None;
     if stores.iter().all(|store| store.state != ScrubState::Reading) {
         let found = gateway.compare_replicas().await;
-        let [different, undecided] = [found.different, found.undecided].map(shard_ids);
+        let [different, undecided] = [found.different, found.inconclusive_shards].map(shard_ids);
         replicas = Some(Compared { equal: found.equal.len(), different, undecided });
     }
     json(StatusCode::OK, &Verified { stores, replicas, error: String::new() })

@@ -28,7 +28,7 @@ pub(super) fn readiness<'a>(
     state: &NodeState,
     verbose: bool,
 ) -> (StatusCode, Ready<'a>) {
-    let views = verbose.then(|| checks.iter().map(check).collect());
+    let views = verbose.then(|| checks.iter().map(readiness_check_json).collect());
     let missing = checks.iter().filter(|check| check.is_required).find_map(|check| check.problem.as_deref());
     match missing {
         None => (StatusCode::OK, Ready { status: "ready", error: "", code: None, checks: views }),
@@ -44,7 +44,7 @@ pub(super) fn readiness<'a>(
     }
 }
 
-fn check(router::ReadinessCheck { name, is_required, problem }: &router::ReadinessCheck) -> Check<'_> {
+fn readiness_check_json(router::ReadinessCheck { name, is_required, problem }: &router::ReadinessCheck) -> Check<'_> {
     Check { name, ok: problem.is_none(), needed: *is_required, error: problem.as_deref().unwrap_or_default() }
 }
 
@@ -125,7 +125,7 @@ fn hot_key(wire::HotKey { key, shard, per_second }: &wire::HotKey) -> HotKey {
     HotKey { key: text, key_base64: base64_if_binary(key), shard: shard.0, per_second: *per_second }
 }
 
-fn problem(wire::Problem { code, severity, what, since_ms, under_way, remedy }: wire::Problem) -> Problem {
+fn problem(wire::Problem { code, severity, what, since_ms, action_under_way: under_way, remedy }: wire::Problem) -> Problem {
     let severity = match severity {
         wire::Severity::Outage => Severity::Outage,
         wire::Severity::Risk => Severity::Risk,

@@ -75,7 +75,7 @@ impl WriteOptions {
         let deadline = gateway.env.now() + gateway.limits.request_deadline;
         let mut result = gateway.write(write).await;
         for attempt in 1.. {
-            let ConditionResult { is_done, version } = match result {
+            let ConditionResult { is_applied: is_done, version } = match result {
                 Ok(written) => written.condition_result,
                 failed => return Ok(key_response(name, failed, false)),
             };

@@ -31,7 +31,7 @@ const REPLY_FLUSH_DELAY_MAX: Duration = Duration::from_millis(200);
 pub(super) const CONCURRENT_LANES_MAX: Threshold<usize> = threshold!("redis-keys-at-once", 64);
 /// The bytes of requests, and likewise of replies, that each connection may hold without reserving memory. This keeps
 /// small commands working while other clients exhaust the memory.
-pub(super) const UNCHARGED_BYTES: usize = 16 << 10;
+pub(super) const BYTES_WITHOUT_RESERVATION_MAX: usize = 16 << 10;
 /// The delay before retrying when the node has too many requests in flight, or no free memory.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
@@ -250,7 +250,7 @@ impl CommandBatch {
     /// Returns whether a reply of `bytes` bytes needs a memory reservation, because it exceeds its share of the
     /// [`UNCHARGED_BYTES`] that a connection may hold without one.
     pub fn needs_reservation(&self, bytes: usize) -> bool {
-        bytes * self.running_lanes > UNCHARGED_BYTES
+        bytes * self.running_lanes > BYTES_WITHOUT_RESERVATION_MAX
     }
 
     /// Resizes `memory` to cover a reply of `bytes` bytes, without waiting.

@@ -24,7 +24,7 @@ use matrixkv_node::{
 };
 
 use super::{
-    batch::{COMMAND_TIMEOUT, CommandBatch, UNCHARGED_BYTES},
+    batch::{COMMAND_TIMEOUT, CommandBatch, BYTES_WITHOUT_RESERVATION_MAX},
     cursors::ScanCursors,
     draft::KeyCommand,
     group_limits::{PipelineLimits, PipelineOrder},
@@ -119,8 +119,8 @@ struct PendingRequests {
 impl PendingRequests {
     /// Resizes the reservation to cover all pending requests, and returns whether enough memory was available.
     fn reserve_memory(&mut self, gateway: &Gateway) -> bool {
-        let bytes = (self.bytes + self.reader.memory()).saturating_sub(UNCHARGED_BYTES);
-        gateway.budget.requests.resize(&mut self.memory, bytes.next_multiple_of(UNCHARGED_BYTES)).is_ok()
+        let bytes = (self.bytes + self.reader.memory()).saturating_sub(BYTES_WITHOUT_RESERVATION_MAX);
+        gateway.budget.requests.resize(&mut self.memory, bytes.next_multiple_of(BYTES_WITHOUT_RESERVATION_MAX)).is_ok()
     }
 
     /// Parses the requests that have already arrived, up to the limits of one batch.
@@ -140,12 +140,12 @@ impl PendingRequests {
             self.bytes += bytes;
             let fits = self.reserve_memory(gateway);
             match request {
-                Some(request) if !fits && bytes > UNCHARGED_BYTES => {
+                Some(request) if !fits && bytes > BYTES_WITHOUT_RESERVATION_MAX => {
                     self.requests.push(request.skip(SkipReason::NoMemory))
                 }
                 Some(request) => self.requests.push(request),
                 None if self.requests.is_empty() => {
-                    if !fits && self.reader.memory() > UNCHARGED_BYTES {
+                    if !fits && self.reader.memory() > BYTES_WITHOUT_RESERVATION_MAX {
                         self.reader.skip(SkipReason::NoMemory);
                         self.reserve_memory(gateway);
                     }
@@ -192,7 +192,7 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
         let requests = std::mem::take(&mut pending.requests);
         if requests.is_empty() && parse_result.is_ok() {
             probe!(Protocols, pending.reader.has_partial_request(), "a Redis request arrives in parts");
-            socket.await_request(pending.reader.has_partial_request());
+            socket.mark_waiting_for_request(pending.reader.has_partial_request());
             let is_open = match pending.memory.size() {
                 0 => socket.read().await?,
                 _ => within(&gateway.env, IDLE_TIMEOUT, socket.read()).await.ok_or(DisconnectReason::IdleTimeout)??,

@@ -22,7 +22,7 @@ const RECENT_CURSORS_MAX: usize = 8;
 const BYTES_MAX: usize = 4 << 20;
 /// How often a scan may restart after losing its position. Without a limit, a scan that alternates between nodes that
 /// cannot reach each other would never finish.
-const RESTARTS_MAX: u64 = 3;
+const SCAN_RESTARTS_MAX: u64 = 3;
 
 const SERIAL_MODULUS: u64 = 1 << 38;
 const ISSUER_MODULUS: u64 = 1 << 12;
@@ -140,7 +140,7 @@ impl ScanCursors {
             own => own,
         };
         let restarts = cursor.restarts + u64::from(key.is_none());
-        (restarts <= RESTARTS_MAX).then(|| ScanPosition { key: key.unwrap_or_default(), restarts })
+        (restarts <= SCAN_RESTARTS_MAX).then(|| ScanPosition { key: key.unwrap_or_default(), restarts })
     }
 }
 
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn the_highest_cursor_is_exact_as_a_floating_point_number() {
-        let highest = CursorParts { restarts: RESTARTS_MAX, issuer: ISSUER_MODULUS - 1, serial: SERIAL_MODULUS - 1 };
+        let highest = CursorParts { restarts: SCAN_RESTARTS_MAX, issuer: ISSUER_MODULUS - 1, serial: SERIAL_MODULUS - 1 };
         assert_eq!(CursorParts::parse(highest.number() as f64 as u64), Some(highest));
         assert_eq!(CursorParts::parse(highest.number() + 1), None);
     }

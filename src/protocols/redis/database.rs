@@ -13,7 +13,7 @@ pub(super) struct DatabaseSelection {
     /// Whether the client may believe that it is using a database other than 0.
     pub is_nonzero: bool,
     /// Whether this connection's rejected `SELECT` has already been logged and counted in the metrics.
-    is_reported: bool,
+    is_rejection_logged: bool,
 }
 
 impl DatabaseSelection {
@@ -30,7 +30,7 @@ impl DatabaseSelection {
             return;
         }
         self.is_nonzero = true;
-        if !std::mem::replace(&mut self.is_reported, true) {
+        if !std::mem::replace(&mut self.is_rejection_logged, true) {
             gateway.record_redis_event(RedisEvent::SelectRefused);
             log::warn!(
                 from = gateway.client_address(),

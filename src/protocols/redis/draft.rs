@@ -19,16 +19,16 @@ use super::{
 /// The limit on the zero padding that the `SETRANGE` commands of one transaction may generate, as a multiple of the
 /// maximum value size. Without it, a short transaction could generate huge values over and over, deleting each in
 /// between.
-const PADDING_FACTOR_MAX: usize = 4;
+const SETRANGE_PADDING_FACTOR_MAX: usize = 4;
 
 /// How the per-key replies of a command are combined into one reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReplyCombiner {
     /// The command has a single key, whose reply is returned as it is.
-    One,
+    SingleKey,
     List,
     Sum,
-    Ok,
+    ConstantOk,
 }
 
 impl ReplyCombiner {
@@ -36,10 +36,10 @@ impl ReplyCombiner {
     pub fn merge(self, mut replies: Vec<Reply>) -> Reply {
         let number = |reply: &Reply| if let Reply::Number(number) = reply { *number } else { 0 };
         match self {
-            ReplyCombiner::One => replies.pop().expect("a single-key command has one reply"),
+            ReplyCombiner::SingleKey => replies.pop().expect("a single-key command has one reply"),
             ReplyCombiner::List => Reply::List(replies),
             ReplyCombiner::Sum => Reply::Number(replies.iter().map(number).sum()),
-            ReplyCombiner::Ok => Reply::OK,
+            ReplyCombiner::ConstantOk => Reply::OK,
         }
     }
 }
@@ -128,7 +128,7 @@ pub(super) struct TxnDraft {
     pub limits: Limits,
     /// The total bytes by which values have grown beyond the data in the commands, such as the zero padding of
     /// `SETRANGE`.
-    grown_bytes: usize,
+    value_growth_bytes: usize,
     /// The total size in bytes of the values that would be written if the transaction committed now.
     written_bytes: usize,
 }
@@ -138,7 +138,7 @@ impl TxnDraft {
     /// except for keys of an invalid length.
     pub fn new(observed: &BTreeMap<Bytes, ObservedKey>, clock: CommandClock, limits: &Limits) -> TxnDraft {
         let working_keys = observed.iter().map(|(key, observed)| (key.clone(), WorkingKey::new(observed))).collect();
-        TxnDraft { working_keys, clock, limits: limits.clone(), grown_bytes: 0, written_bytes: 0 }
+        TxnDraft { working_keys, clock, limits: limits.clone(), value_growth_bytes: 0, written_bytes: 0 }
     }
 
     /// Evaluates a command, and returns its reply. After an `Err`, the whole transaction must be aborted.
@@ -158,9 +158,9 @@ impl TxnDraft {
             KeyCommand::Rename { from, to, may_replace } => self.rename(from, to, *may_replace),
             KeyCommand::Copy { from, to, may_replace } => Reply::Number(self.copy(from, to, *may_replace).into()),
         };
-        if self.grown_bytes > PADDING_FACTOR_MAX * self.limits.value_bytes_max {
+        if self.value_growth_bytes > SETRANGE_PADDING_FACTOR_MAX * self.limits.value_bytes_max {
             let reason =
-                format!("the commands would fill in more than {PADDING_FACTOR_MAX} times limits.value-bytes-max");
+                format!("the commands would fill in more than {SETRANGE_PADDING_FACTOR_MAX} times limits.value-bytes-max");
             return Err(Error::invalid(reason));
         }
         if self.written_bytes > 2 * self.limits.body_bytes_max {
@@ -190,7 +190,7 @@ impl TxnDraft {
         let run = |(key, command): &(Bytes, SingleKeyCommand)| {
             let before = self.working_keys[key].length();
             let reply = self.edit(key, |working_key| command.apply(working_key, clock, value_bytes_max));
-            self.grown_bytes += self.working_keys[key].length().saturating_sub(before + command.bytes());
+            self.value_growth_bytes += self.working_keys[key].length().saturating_sub(before + command.bytes());
             reply
         };
         parts.iter().map(run).collect()

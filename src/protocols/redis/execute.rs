@@ -40,7 +40,7 @@ impl CommandBatch {
         memory: &mut Reservation,
     ) -> Result<Reply, CommandError> {
         let Some(op) = command.to_op(key, || self.clock()) else {
-            let command = KeyCommand::PerKey((vec![(key.clone(), command.clone())], ReplyCombiner::One));
+            let command = KeyCommand::PerKey((vec![(key.clone(), command.clone())], ReplyCombiner::SingleKey));
             let reserved = Box::pin(self.transact_one(TxnCommand::OnKeys(command))).await?;
             *memory = reserved.memory;
             return Ok(reserved.reply);

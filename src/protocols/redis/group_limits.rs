@@ -29,7 +29,7 @@ const ONE_SHARD_GROWTH_DIVISOR: usize = 4;
 const MULTI_SHARD_GROWTH_DIVISOR: usize = 16;
 /// The fixed-point scale of the limit on keys per group of pipelined commands. Counting fractions of a key lets a low
 /// limit grow slowly.
-const LIMIT_SCALE: usize = 64;
+const FIXED_POINT_SCALE: usize = 64;
 
 /// The setting `redis.pipeline-order`, which specifies which commands of a connection keep their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,24 +72,24 @@ struct KeyLimit(usize);
 
 impl KeyLimit {
     fn grow(&mut self, divisor: usize) {
-        self.0 = (self.0 + self.0 / divisor).min(GROUP_KEYS_MAX.get() * LIMIT_SCALE);
+        self.0 = (self.0 + self.0 / divisor).min(GROUP_KEYS_MAX.get() * FIXED_POINT_SCALE);
     }
 
     fn lower_to(&mut self, keys: usize) {
-        self.0 = self.0.min(keys.max(1) * LIMIT_SCALE);
+        self.0 = self.0.min(keys.max(1) * FIXED_POINT_SCALE);
     }
 }
 
 impl PipelineLimits {
     pub fn new(order: PipelineOrder) -> PipelineLimits {
-        let longest = KeyLimit(GROUP_KEYS_MAX.get() * LIMIT_SCALE);
+        let longest = KeyLimit(GROUP_KEYS_MAX.get() * FIXED_POINT_SCALE);
         PipelineLimits { order, within_shard: longest, across_shards: longest }
     }
 
     /// Returns the maximum number of keys in the next group of pipelined commands.
     pub fn keys_max(&self, is_one_shard: bool) -> usize {
         let limit = if is_one_shard { self.within_shard } else { self.across_shards };
-        limit.0 / LIMIT_SCALE
+        limit.0 / FIXED_POINT_SCALE
     }
 
     /// Adjusts the size limits after a round of attempts. Each attempt is a group of pipelined commands, given with the

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use matrixkv_base::wire::{Found, ObservedKey, Program};
+use matrixkv_base::wire::{FoundValue, ObservedKey, Program};
 use matrixkv_node::{budget::PoolExhausted, error::Error};
 
 use super::{
@@ -67,7 +67,7 @@ pub(super) struct WatchedKeys {
     memory: usize,
     /// Whether a `WATCH` has failed. `EXEC` must then abort, since a pipelining client still assumes that its keys are
     /// watched.
-    has_failed: bool,
+    has_watch_failed: bool,
 }
 
 impl WatchedKeys {
@@ -77,7 +77,7 @@ impl WatchedKeys {
         keys().try_for_each(|key| batch.gateway.caller().require_key_access(&key, true))?;
         let new = keys().filter(|key| !self.observed_keys.contains_key(key)).map(|key| (key, false)).collect();
         for (key, observed) in self.read_keys(new, batch).await.map_err(CommandError::into_failure)? {
-            let found = observed.found.map(|found| Found { value: Bytes::new(), ..found });
+            let found = observed.found.map(|found| FoundValue { value: Bytes::new(), ..found });
             self.memory += ARG_OVERHEAD_BYTES + key.len();
             self.observed_keys.insert(key, ObservedKey { found, ..observed });
         }
@@ -86,7 +86,7 @@ impl WatchedKeys {
 
     /// Records that a `WATCH` has failed, which makes `EXEC` abort.
     pub fn fail(&mut self) {
-        self.has_failed = true;
+        self.has_watch_failed = true;
     }
 
     async fn read_keys(&self, keys: BTreeMap<Bytes, bool>, batch: &CommandBatch) -> Result<ObservedKeys, CommandError> {
@@ -112,6 +112,6 @@ impl WatchedKeys {
 
     /// Returns the state of the watched keys, or `None` if a `WATCH` has failed.
     pub fn into_observed(self) -> Option<ObservedKeys> {
-        (!self.has_failed).then_some(self.observed_keys)
+        (!self.has_watch_failed).then_some(self.observed_keys)
     }
 }

@@ -148,12 +148,12 @@ impl CommandArgs<'_> {
         let each = |on_key: SingleKeyCommand, combine| {
             KeyCommand::PerKey((self.args.iter().map(|key| (to_stored_key(key), on_key.clone())).collect(), combine))
         };
-        let one = |on_key| KeyCommand::PerKey((vec![(to_stored_key(&self.args[0]), on_key)], ReplyCombiner::One));
+        let one = |on_key| KeyCommand::PerKey((vec![(to_stored_key(&self.args[0]), on_key)], ReplyCombiner::SingleKey));
         Ok(Some(match (self.name, self.args) {
             (CommandName::Mget, _) => each(SingleKeyCommand::Get, ReplyCombiner::List),
             (CommandName::Del | CommandName::Unlink, _) => each(SingleKeyCommand::Remove, ReplyCombiner::Sum),
             (CommandName::Exists | CommandName::Touch, _) => each(SingleKeyCommand::Exists, ReplyCombiner::Sum),
-            (CommandName::Mset, _) => KeyCommand::PerKey((self.pairs()?, ReplyCombiner::Ok)),
+            (CommandName::Mset, _) => KeyCommand::PerKey((self.pairs()?, ReplyCombiner::ConstantOk)),
             (CommandName::MsetNx, _) => match &self.pairs()?[..] {
                 [(_, SingleKeyCommand::Set { value, .. })] => {
                     one(set(value, When::Absent, Expiry::Forever, SetReply::Number))
@@ -331,9 +331,9 @@ impl CommandArgs<'_> {
             [_, _, true, true] => return Err("ERR GT and LT options at the same time are not compatible".into()),
             [_, true, false, false] => ExpireCondition::HasTtl,
             // A key without a TTL counts as having an infinite one, so `XX` adds nothing to `GT`.
-            [_, _, true, false] => ExpireCondition::Longer,
+            [_, _, true, false] => ExpireCondition::NewTtlIsLonger,
             [_, false, false, true] => ExpireCondition::Shorter,
-            [_, true, false, true] => ExpireCondition::HasTtlAndShorter,
+            [_, true, false, true] => ExpireCondition::ShortensExistingTtl,
         };
         Ok(SingleKeyCommand::Expire(self.expiry(unit, length)?, condition))
     }
@@ -372,7 +372,7 @@ mod tests {
 
     fn on_key(text: &str) -> SingleKeyCommand {
         match parsed(text) {
-            Ok(Command::OnKeys(_, KeyCommand::PerKey((keys, ReplyCombiner::One)))) if keys[0].0 == "k" => {
+            Ok(Command::OnKeys(_, KeyCommand::PerKey((keys, ReplyCombiner::SingleKey)))) if keys[0].0 == "k" => {
                 keys[0].1.clone()
             }
             other => panic!("{text}: {other:?}"),
@@ -420,7 +420,7 @@ mod tests {
         assert_eq!(on_key("EXPIRE k -5"), SingleKeyCommand::Expire(Expiry::Past, ExpireCondition::Always));
         assert_eq!(
             on_key("EXPIREAT k 1003 GT"),
-            SingleKeyCommand::Expire(Expiry::At(1_003_000), ExpireCondition::Longer)
+            SingleKeyCommand::Expire(Expiry::At(1_003_000), ExpireCondition::NewTtlIsLonger)
         );
         assert_eq!(on_key("PEXPIRE k 30"), SingleKeyCommand::Expire(Expiry::Millis(30), ExpireCondition::Always));
         assert_eq!(on_key("GETEX k PERSIST"), SingleKeyCommand::GetAndExpire(Expiry::Forever));

@@ -97,7 +97,7 @@ pub(super) struct RequestParser {
     /// The estimated memory used by `args`, in bytes.
     memory: usize,
     /// The reason why the current request is being discarded, if it is.
-    skipped: Option<SkipReason>,
+    skip_reason: Option<SkipReason>,
     /// The command name of a request that is being discarded, once its first argument has arrived.
     name: Option<CommandName>,
 }
@@ -115,10 +115,10 @@ impl RequestParser {
 
     /// Discards the partly received request and its remaining arguments, keeping only the command name.
     pub fn skip(&mut self, reason: SkipReason) {
-        if self.has_partial_request() && self.skipped.is_none() {
+        if self.has_partial_request() && self.skip_reason.is_none() {
             self.name = self.args.first().map(|word| CommandName::from_bytes(word));
             self.partial_arg = self.partial_arg[..self.partial_arg.len().min(NAME_BYTES_MAX)].to_vec();
-            (self.args, self.memory, self.skipped) = (Vec::new(), 0, Some(reason));
+            (self.args, self.memory, self.skip_reason) = (Vec::new(), 0, Some(reason));
         }
     }
 
@@ -157,7 +157,7 @@ impl RequestParser {
             self.missing_args -= 1;
         }
         self.memory = 0;
-        Ok(Some(match self.skipped.take() {
+        Ok(Some(match self.skip_reason.take() {
             Some(reason) => Request::Skipped(self.name.take().unwrap_or(CommandName::Unknown), reason),
             None => Request::Args(std::mem::take(&mut self.args)),
         }))
@@ -186,7 +186,7 @@ impl RequestParser {
         };
         let available = left.min(input.len());
         let mut wanted = left.saturating_sub(2);
-        if self.skipped.is_some() {
+        if self.skip_reason.is_some() {
             wanted = if self.name.is_some() { 0 } else { wanted.min(NAME_BYTES_MAX - self.partial_arg.len()) };
         }
         self.append_to_arg(&input[..available.min(wanted)], wanted);
@@ -194,7 +194,7 @@ impl RequestParser {
         self.arg_bytes_left = Some(left - available).filter(|left| *left > 0);
         if self.arg_bytes_left.is_none() {
             let arg = std::mem::take(&mut self.partial_arg);
-            if self.skipped.is_some() {
+            if self.skip_reason.is_some() {
                 self.name.get_or_insert_with(|| CommandName::from_bytes(&arg));
             } else {
                 self.memory += ARG_OVERHEAD_BYTES + arg.len();

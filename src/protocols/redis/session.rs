@@ -13,7 +13,7 @@ use matrixkv_node::{
 
 use super::{
     all_keys,
-    batch::{CommandBatch, CommandError, ReservedReply, UNCHARGED_BYTES},
+    batch::{CommandBatch, CommandError, ReservedReply, BYTES_WITHOUT_RESERVATION_MAX},
     cursors::{RecentCursors, ScanCursors, ScanPosition},
     database::DatabaseSelection,
     empty_key,
@@ -331,7 +331,7 @@ impl Session {
             {
                 Reply::Error(format!("ERR {name} does not work after MULTI"))
             }
-            _ if batch.lacks_reservation && self.queued_memory() > UNCHARGED_BYTES => {
+            _ if batch.lacks_reservation && self.queued_memory() > BYTES_WITHOUT_RESERVATION_MAX => {
                 batch.error_reply(&Error::from(PoolExhausted))
             }
             _ => {
@@ -403,7 +403,7 @@ impl Session {
                 if bytes > self.gateway.limits.body_bytes_max {
                     return Err(replies_too_long(self.gateway.limits.body_bytes_max));
                 }
-                batch.reserve(&batch.gateway.budget.requests, memory, bytes.saturating_sub(UNCHARGED_BYTES)).await?;
+                batch.reserve(&batch.gateway.budget.requests, memory, bytes.saturating_sub(BYTES_WITHOUT_RESERVATION_MAX)).await?;
             }
             txn_commands.push(txn_command);
         }

@@ -25,11 +25,11 @@ pub(super) enum ExpireCondition {
     /// The key has a TTL.
     HasTtl,
     /// The new TTL is longer.
-    Longer,
+    NewTtlIsLonger,
     /// The new TTL is shorter.
     Shorter,
     /// The key has a TTL, and the new one is shorter.
-    HasTtlAndShorter,
+    ShortensExistingTtl,
 }
 
 /// The kind of reply that a variant of `SET` returns.
@@ -104,9 +104,9 @@ impl ExpireCondition {
             ExpireCondition::Always => true,
             ExpireCondition::HasNoTtl => order.is_none(),
             ExpireCondition::HasTtl => order.is_some(),
-            ExpireCondition::Longer => order == Some(Ordering::Greater),
+            ExpireCondition::NewTtlIsLonger => order == Some(Ordering::Greater),
             ExpireCondition::Shorter => order.is_none_or(Ordering::is_lt),
-            ExpireCondition::HasTtlAndShorter => order == Some(Ordering::Less),
+            ExpireCondition::ShortensExistingTtl => order == Some(Ordering::Less),
         }
     }
 }
@@ -151,7 +151,7 @@ impl SingleKeyCommand {
 
     /// Returns the single store operation that implements the command, if there is one.
     pub fn to_op(&self, key: &Bytes, clock: impl FnOnce() -> CommandClock) -> Option<Op> {
-        use WriteDetail::{Number, OldValue, Version};
+        use WriteDetail::{NumericResult, OldValue, Version};
         let write = |when, edit, expiry: Expiry, detail| {
             let (edit, ttl) = expiry.with_edit(edit, clock())?;
             Some(Op::Write(Write { key: key.clone(), when, edit, ttl, id: None, detail }))
@@ -162,12 +162,12 @@ impl SingleKeyCommand {
                 Some(Op::set(key.clone(), value))
             }
             SingleKeyCommand::Set { value, when, expiry, reply } => {
-                write(when, Edit::Put(value), expiry, if reply == SetReply::OldValue { OldValue } else { Number })
+                write(when, Edit::Put(value), expiry, if reply == SetReply::OldValue { OldValue } else { NumericResult })
             }
-            SingleKeyCommand::Add(by) => write(When::Always, Edit::Add(by), Expiry::Keep, Number),
-            SingleKeyCommand::Append(tail) => write(When::Always, Edit::Append(tail), Expiry::Keep, Number),
+            SingleKeyCommand::Add(by) => write(When::Always, Edit::Add(by), Expiry::Keep, NumericResult),
+            SingleKeyCommand::Append(tail) => write(When::Always, Edit::Append(tail), Expiry::Keep, NumericResult),
             SingleKeyCommand::Expire(expiry, ExpireCondition::Always) => {
-                write(When::Present, Edit::Keep, expiry, Number)
+                write(When::Present, Edit::Keep, expiry, NumericResult)
             }
             SingleKeyCommand::Remove => write(When::Present, Edit::Remove, Expiry::Forever, Version),
             SingleKeyCommand::GetAndRemove => write(When::Present, Edit::Remove, Expiry::Forever, OldValue),
@@ -184,21 +184,21 @@ impl SingleKeyCommand {
         match (self, result) {
             (SingleKeyCommand::Get, OpResult::Found(found, _)) => Reply::text_or_nil(found.map(|found| found.value)),
             (SingleKeyCommand::Set { reply: SetReply::Ok, .. }, OpResult::Written(written)) => {
-                if written.condition_result.is_done { Reply::OK } else { Reply::Nil }
+                if written.condition_result.is_applied { Reply::OK } else { Reply::Nil }
             }
             (
                 SingleKeyCommand::Set { reply: SetReply::Number, .. }
                 | SingleKeyCommand::Expire(..)
                 | SingleKeyCommand::Remove,
                 OpResult::Written(written),
-            ) => Reply::Number(written.condition_result.is_done.into()),
+            ) => Reply::Number(written.condition_result.is_applied.into()),
             (SingleKeyCommand::Add(_) | SingleKeyCommand::Append(_), OpResult::Written(written)) => {
-                Reply::Number(written.number)
+                Reply::Number(written.numeric_result)
             }
             (
                 SingleKeyCommand::Set { .. } | SingleKeyCommand::GetAndRemove | SingleKeyCommand::GetAndExpire(_),
                 OpResult::Written(written),
-            ) => Reply::text_or_nil(written.old),
+            ) => Reply::text_or_nil(written.old_value),
             _ => error("the cluster sent a reply of an unexpected type"),
         }
     }
@@ -360,19 +360,19 @@ fn range(value: &[u8], from: i64, to: i64) -> Bytes {
 mod tests {
     use std::assert_matches;
 
-    use matrixkv_base::wire::{Change, Found, ObservedKey};
+    use matrixkv_base::wire::{Change, FoundValue, ObservedKey};
 
     use super::*;
 
     const CLOCK: CommandClock = CommandClock { unix_millis: 400 };
 
     fn working_key(value: &'static str, millis_left: Option<u64>, expires_at_ms: Option<u64>) -> WorkingKey {
-        let found = Some(Found { value: value.into(), version: 1, millis_left });
+        let found = Some(FoundValue { value: value.into(), version: 1, millis_left });
         WorkingKey::new(&ObservedKey {
             found,
             expires_at_ms,
             revision: 1,
-            last_removal: 0,
+            last_removal_revision: 0,
             is_in_doubt: false,
             unix_time: None,
         })
@@ -426,7 +426,7 @@ mod tests {
         };
         assert!(expire(ExpireCondition::Always, Some(9)) && expire(ExpireCondition::HasNoTtl, None));
         assert!(!expire(ExpireCondition::HasNoTtl, Some(9)) && !expire(ExpireCondition::HasTtl, None));
-        assert!(expire(ExpireCondition::Longer, Some(9)) && !expire(ExpireCondition::Longer, None));
+        assert!(expire(ExpireCondition::NewTtlIsLonger, Some(9)) && !expire(ExpireCondition::NewTtlIsLonger, None));
         assert!(expire(ExpireCondition::Shorter, None) && !expire(ExpireCondition::Shorter, Some(9)));
         let over =
             apply_to(SingleKeyCommand::Expire(Expiry::Past, ExpireCondition::Always), working_key("v", None, None));
@@ -443,7 +443,7 @@ mod tests {
     fn absolute_expiry_is_reported_and_compared_exactly() {
         let reply = |command| apply_to(command, working_key("v", Some(1597), Some(2000))).0;
         assert_eq!(reply(SingleKeyCommand::ExpireTime(TimeUnit::Millis)), Reply::Number(2000));
-        assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(2000), ExpireCondition::Longer)), Reply::Number(0));
+        assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(2000), ExpireCondition::NewTtlIsLonger)), Reply::Number(0));
         assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(1999), ExpireCondition::Shorter)), Reply::Number(1));
     }
 }

@@ -14,7 +14,7 @@ use matrixkv_node::{budget::Reservation, gateway::Gateway, port::Connection};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use super::{
-    batch::{CommandBatch, ReservedReply, UNCHARGED_BYTES},
+    batch::{CommandBatch, ReservedReply, BYTES_WITHOUT_RESERVATION_MAX},
     output::ReplyBuffer,
 };
 
@@ -62,7 +62,7 @@ impl Socket {
 
     /// Tells the port that the connection is waiting for input, so that the port can detect a client that stalls in the
     /// middle of a request. A request is incomplete if `has_missing_args` is set, or if a partial line is buffered.
-    pub fn await_request(&self, has_missing_args: bool) {
+    pub fn mark_waiting_for_request(&self, has_missing_args: bool) {
         self.connection.stream.progress().await_request(has_missing_args || self.has_input());
     }
 
@@ -119,7 +119,7 @@ impl Socket {
     /// Prepares for the next commands of `batch`, and renews their deadline. Flushes the buffered replies first if they
     /// are large, to free their memory, or if the client has been waiting for long.
     pub async fn flush_if_due(&mut self, batch: &mut CommandBatch) -> io::Result<()> {
-        if self.output.bytes() >= UNCHARGED_BYTES || self.output.bytes() > 0 && batch.is_flush_due() {
+        if self.output.bytes() >= BYTES_WITHOUT_RESERVATION_MAX || self.output.bytes() > 0 && batch.is_flush_due() {
             self.flush().await?;
             batch.record_flush();
         }

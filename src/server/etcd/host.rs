@@ -102,17 +102,17 @@ impl Host for NodeHost {
     }
 
     fn recovery_count(&self, key: &[u8]) -> Option<u64> {
-        self.router.routes().find(key).map(|route| route.shard.epoch.quorum_losses_with_merges())
+        self.router.routes().find(key).map(|route| route.shard.epoch.quorum_losses_including_merged())
     }
 
-    fn is_reserved(&self) -> Pending<'_, bool> {
-        self.router.is_reserved().map(|is_reserved| is_reserved.map_err(to_layer_error)).boxed()
+    fn is_key_range_reserved(&self) -> Pending<'_, bool> {
+        self.router.is_etcd_range_reserved().map(|is_reserved| is_reserved.map_err(to_layer_error)).boxed()
     }
 
-    fn reserve_range(&self) -> Pending<'_, ()> {
+    fn reserve_etcd_key_range(&self) -> Pending<'_, ()> {
         // The etcd layer reserves its key range before it executes the client's write. So if reserving fails, even with
         // an unknown outcome, the client's write has certainly not happened.
-        async move { self.gateway.reserve_range().await.map_err(|error| to_layer_error(error.mark_not_done())) }.boxed()
+        async move { self.gateway.reserve_etcd_range().await.map_err(|error| to_layer_error(error.mark_not_done())) }.boxed()
     }
 
     fn full_nodes(&self) -> Vec<u64> {
@@ -133,7 +133,7 @@ impl Host for NodeHost {
         blocking.into_iter().collect()
     }
 
-    fn identity(&self) -> (u64, u64) {
+    fn cluster_and_node_id(&self) -> (u64, u64) {
         (self.router.cluster().0, self.router.store().0)
     }
 
@@ -147,7 +147,7 @@ impl Host for NodeHost {
             url: match &store.etcd_port {
                 EtcdPort::Unknown => None,
                 EtcdPort::Closed => Some(String::new()),
-                EtcdPort::At(url) => Some(url.clone()),
+                EtcdPort::ServedAt(url) => Some(url.clone()),
             },
             retention: store.etcd_retention,
         };

@@ -33,7 +33,7 @@ impl Keyspaces for LayerKeyspaces {
     fn wait_for_repair(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async {
             let Some(layer) = self.0.upgrade() else { return Ok(()) };
-            layer.wait_for_repair().await.map_err(unavailable)
+            layer.wait_for_repair_after_restore().await.map_err(unavailable)
         })
     }
 

@@ -42,7 +42,7 @@ impl Protocol for Etcd {
     /// Adds this node's etcd URL and retention to its heartbeat, so that other nodes know them even while this node is
     /// down.
     fn announce(&self, config: &Config, info: &mut StoreInfo) {
-        info.etcd_port = client_url(config).map_or(EtcdPort::Closed, EtcdPort::At);
+        info.etcd_port = client_url(config).map_or(EtcdPort::Closed, EtcdPort::ServedAt);
         if config.etcd_addr.is_some() {
             info.etcd_retention = Some(Duration::from_millis(config.etcd_retention.as_millis() as u64));
         }
@@ -145,7 +145,7 @@ impl DynHandler for Handler {
 /// Resumes the lease timers as soon as the cluster is available. Opening the port does not by itself reserve the
 /// layer's key range.
 async fn resume_leases(gateway: Gateway, layer: Arc<Layer>) {
-    while layer.follow_leases().await.is_err() {
+    while layer.start_lease_expiry_tasks().await.is_err() {
         gateway.env.sleep(RETRY_DELAY).await;
     }
 }

@@ -22,7 +22,7 @@ use super::{error::to_layer_error, faults, host::NodeHost};
 fn origin(queue: ScanQueue) -> RequestOrigin {
     match queue {
         ScanQueue::Bypass => RequestOrigin::URGENT,
-        ScanQueue::Node => RequestOrigin::default(),
+        ScanQueue::Background => RequestOrigin::default(),
         // The origin is the key by which scans are queued fairly. These small numbers do not collide with the origins
         // of other protocols' clients, because those are hashes.
         ScanQueue::Clients(number) => RequestOrigin(number + 1),
@@ -88,7 +88,7 @@ impl Storage for NodeHost {
     fn transact(&self, program: Program, space: SpacePolicy) -> Pending<'_, ProgramResult> {
         faults::inject_write_faults::<_>(self, move |host| {
             host.gateway
-                .transact_for_etcd(program, space == SpacePolicy::Reserve)
+                .transact_for_etcd(program, space == SpacePolicy::MayUseReserve)
                 .map(|result| result.map_err(to_layer_error))
                 .boxed()
         })

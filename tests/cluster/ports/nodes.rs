@@ -3,7 +3,7 @@
 use std::{io::Read, net::TcpStream, sync::Barrier, thread};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use matrixkv_base::planted::CAN_PLANT;
+use matrixkv_base::planted::CAN_PLANT_BUGS;
 use matrixkv_client::api::watch::Event;
 use matrixkv_etcd::{
     Status,
@@ -72,7 +72,7 @@ pub fn shutdown(folder: &Folder) {
 
 /// No answer or reset makes a stock client repeat a write that may have happened.
 pub fn exit_on_error(folder: &Folder) {
-    if !CAN_PLANT {
+    if !CAN_PLANT_BUGS {
         return skipped("this build cannot plant bugs");
     }
     let (mut node, other) = pair(folder, |plan| plan);

@@ -7,10 +7,10 @@ use matrixkv::{
     config::Config,
     engine::{Batch, Engine, EngineError, LiveBytes, Reclaimer, Table, log_key},
     env::{Disk, MemoryDisk, ReadFault},
-    planted::{Bug, CAN_PLANT, plant},
+    planted::{Bug, CAN_PLANT_BUGS, plant},
     raft::{ApplyState, Group},
     shard::{Command, KvMachine, ProposalContext},
-    store::{LogSearchResult, RescuedItem, Store, StoreConfig, find_row_in_log, rescue_reopening},
+    store::{LogSearchResult, RescuedItem, Store, StoreConfig, find_row_in_log, rescue_past_corrupt_pages},
     types::{Epoch, Incarnation, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId},
     wire::{Edit, Write, encode},
 };
@@ -57,10 +57,10 @@ fn a_copy_repairs_a_value_for_old_views_too() {
     assert!(!engine.repair(damaged, None).unwrap() && !engine.repair(damaged, Some(row(3999).into())).unwrap());
     change(&peer, Table::Data, 0..400, Some(&row(4000)));
     change(&peer, Table::Data, 5..6, Some(&row(10)));
-    let copy = peer.find_copy(&key(5), damaged.hash()).unwrap();
+    let copy = peer.find_value_by_hash(&key(5), damaged.hash()).unwrap();
     assert!(engine.repair(damaged, copy).unwrap(), "the peer has the old value until its next flush");
     assert_eq!(view.get(Table::Data, &key(5)).unwrap(), Some(Bytes::from(row(4000))));
-    assert!(engine.corrupt_values().is_empty() && engine.check().is_ok());
+    assert!(engine.corrupt_values().is_empty() && engine.check_disk_health().is_ok());
 }
 
 /// A peer that heard a plain "no copy" from this replica would take its own damaged value for lost.
@@ -77,7 +77,7 @@ fn a_search_of_the_log_names_the_damage_that_it_could_not_pass() {
     assert_eq!(search(), LogSearchResult::Missing { blocked_by: [].into() });
 
     let append = Write::plain(key(5).into(), Edit::Append("more".into()));
-    let command = encode(&Command::Write(append, ProposalContext::plain(Epoch::FIRST.version)));
+    let command = encode(&Command::Write(append, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version)));
     let index = ApplyState::read(&engine.view(), id).unwrap().unwrap().applied + 1;
     let entry = raft::eraftpb::Entry { index, data: encode(&vec![command]).into(), ..Default::default() };
     let mut batch = Batch::new(engine.view());
@@ -154,7 +154,7 @@ fn a_rescue_goes_on_behind_damaged_pages_and_names_the_gaps() {
         engine = None;
         Ok(engine.insert(Engine::open(&disk, Path::new(FILE))?).view())
     };
-    let rescued = rescue_reopening(open, |found| match found {
+    let rescued = rescue_past_corrupt_pages(open, |found| match found {
         RescuedItem::Gap(start, end) => gaps.push(start..end),
         RescuedItem::Row(key, ..) | RescuedItem::MaybeStale(key, _) => keys.push(key),
         other => panic!("{other:?}"),
@@ -197,7 +197,7 @@ fn outlasts_a_lack_of_space() -> bool {
 #[test]
 fn a_wrong_block_counts_until_its_file_is_rewritten() {
     assert!(outlasts_a_lack_of_space());
-    if CAN_PLANT {
+    if CAN_PLANT_BUGS {
         plant(Some(Bug::ScrubReportsFalseRepair));
         assert!(!outlasts_a_lack_of_space(), "the planted bug is not noticed");
         plant(None);

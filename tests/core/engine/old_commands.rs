@@ -26,7 +26,7 @@ fn an_old_split_counts_both_halves_and_old_writes_keep_the_first_version() {
     let (epoch, epoch_version, new) = (Epoch::FIRST, Epoch::FIRST.version, ShardId(2));
     let mut left = KvMachine::empty(Shard { id: ShardId(1), range: KeyRange::all(), epoch, peers: Vec::new() });
     let write = |key: &'static str| Write::plain(key.into(), Edit::Put("value".into()));
-    let set = |key| Command::Write(write(key), ProposalContext::plain(epoch_version));
+    let set = |key| Command::Write(write(key), ProposalContext::without_time_or_size_limit(epoch_version));
     let commands = [
         set("a"),
         set("z"),

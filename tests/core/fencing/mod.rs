@@ -10,7 +10,7 @@ use matrixkv::{
     wire::{Body, Request, Response},
 };
 
-const KNOWN: CallerStatus = CallerStatus { is_gone: false, is_known: true };
+const KNOWN: CallerStatus = CallerStatus { is_removed_or_lost: false, is_known: true };
 const STEP: Duration = Duration::from_millis(100);
 
 fn version(incarnation: u64, batch: u64) -> DataDirVersion {
@@ -36,7 +36,7 @@ fn restarted(id: u64, batches: u64) -> LocalDataDir {
 }
 
 fn alive() -> Body {
-    Body::Alive { excluded_shards: Vec::new() }
+    Body::StoreAlive { excluded_shards: Vec::new() }
 }
 
 fn request(request: Request) -> Body {
@@ -51,7 +51,7 @@ fn receive(
     standing: &CallerStatus,
     body: &Body,
 ) -> FencingDecision {
-    if !standing.is_gone && admission.accepts_on_fast_path(from, body) {
+    if !standing.is_removed_or_lost && admission.accepts_on_fast_path(from, body) {
         return FencingDecision { disposition: Disposition::Deliver, ..FencingDecision::default() };
     }
     admission.step(now, from, standing, body)
@@ -132,7 +132,7 @@ fn nodes_that_object_to_each_other_say_so_and_save_nothing() {
     let saved = first.admission.to_saved();
     assert_eq!(greet(&mut first, &mut second), [None, None]);
     first.ignores(second.caller, STEP * 50);
-    assert_eq!(first.admission.ignored_stores(first.now), [(StoreId(2), IgnoreReason::Objects)].into());
+    assert_eq!(first.admission.ignored_stores(first.now), [(StoreId(2), IgnoreReason::RejectsOurDataDir)].into());
     assert_eq!(first.admission.to_saved(), saved);
     assert!(first.admission.ignored_stores(first.now + STEP * 600).is_empty(), "the other node has stopped");
 }
@@ -148,10 +148,10 @@ fn an_administrator_vouches_for_a_folder() {
 
 #[test]
 fn a_store_that_is_gone_gets_a_proof_and_ends_no_other() {
-    let mut survivor = Node::new(restarted(1, 9), None, CallerStatus { is_gone: true, ..KNOWN });
+    let mut survivor = Node::new(restarted(1, 9), None, CallerStatus { is_removed_or_lost: true, ..KNOWN });
     let mut lost = Node::new(restarted(2, 9), Some(version(1, 9)), KNOWN);
-    survivor.receive(lost.caller, Body::Response { call: CallId(1), response: Response::GivenUp });
-    let refusal = Some(FenceReason::GivenUp(Incarnation(2)));
+    survivor.receive(lost.caller, Body::Response { call: CallId(1), response: Response::RequesterDeclaredLost });
+    let refusal = Some(FenceReason::RemovedOrDeclaredLost(Incarnation(2)));
     assert_eq!(greet(&mut lost, &mut survivor), [refusal, None]);
     assert_eq!(FenceReason::from_saved(&lost.admission.to_saved(), Incarnation(3)), refusal);
     let of_last_release = std::collections::BTreeMap::from([(NodeToken::NONE, DataDirVersion::default())]).into();
@@ -161,14 +161,14 @@ fn a_store_that_is_gone_gets_a_proof_and_ends_no_other() {
 #[test]
 fn given_up_needs_a_proof() {
     let mut lost = Node::new(fresh(2), Some(version(1, 9)), KNOWN);
-    lost.receive(caller(1, version(2, 9)), Body::Response { call: CallId(1), response: Response::GivenUp });
+    lost.receive(caller(1, version(2, 9)), Body::Response { call: CallId(1), response: Response::RequesterDeclaredLost });
     assert_eq!(lost.admission.fence_reason(), None);
 }
 
 #[test]
 fn a_refusal_does_not_strike_a_new_folder_at_the_same_address() {
     for is_gone in [false, true] {
-        let mut witness = Node::new(fresh(1), Some(version(9, 9)), CallerStatus { is_gone, ..KNOWN });
+        let mut witness = Node::new(fresh(1), Some(version(9, 9)), CallerStatus { is_removed_or_lost: is_gone, ..KNOWN });
         let objection = witness.receive(caller(2, version(2, 0)), alive()).replies.remove(0);
         let mut successor = Node::new(fresh(77), None, KNOWN);
         assert_eq!(successor.receive(witness.caller, objection).disposition, Disposition::Drop);

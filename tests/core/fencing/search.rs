@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::{
     fencing::{SavedVersions, append_version},
-    planted::{Bug, CAN_PLANT, plant},
+    planted::{Bug, CAN_PLANT_BUGS, plant},
     types::Rng,
 };
 
@@ -145,8 +145,8 @@ impl World {
         if !self.runs.contains_key(&id) || self.folders[&id].version().incarnation != incarnation {
             return Ok(false);
         }
-        let standing = CallerStatus { is_gone: self.folders[&id].gone.contains(&from), is_known: from != STRANGER };
-        let knows_better = standing.is_gone || self.misses(id, from, &self.promises_of(&envelope));
+        let standing = CallerStatus { is_removed_or_lost: self.folders[&id].gone.contains(&from), is_known: from != STRANGER };
+        let knows_better = standing.is_removed_or_lost || self.misses(id, from, &self.promises_of(&envelope));
         let is_original = !self.folders[&id].is_copy;
         let is_deceived = is_original && envelope.is_from_copy && standing.is_known && !knows_better;
         let run = self.runs.get_mut(&id).unwrap();
@@ -287,7 +287,7 @@ fn no_known_copy_takes_part_and_no_sound_node_exits() {
 
 #[test]
 fn the_search_finds_the_planted_bugs() {
-    if !CAN_PLANT {
+    if !CAN_PLANT_BUGS {
         return crate::skipped::skipped("this build plants no bugs");
     }
     for bug in [Bug::AdmitStaleDataDir, Bug::AdmitPeerWithoutHandshake, Bug::RoundSavedVersions] {

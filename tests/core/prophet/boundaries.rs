@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use bytes::Bytes;
 use matrixkv::{
-    planted::{CAN_PLANT, plant},
+    planted::{CAN_PLANT_BUGS, plant},
     types::{Epoch, KeyRange, ShardId},
     wire::{Activity, LeaderlessReplica, Recovery, SplitOrMergeCommand},
 };
@@ -24,7 +24,7 @@ impl Cluster {
     fn new() -> Cluster {
         let mut prophet = Member::found();
         let stores: Vec<_> = (1..4).map(|node| prophet.register(node * 10)).collect();
-        let created = prophet.heartbeat(stores[0], 10, 1).unwrap().create;
+        let created = prophet.heartbeat(stores[0], 10, 1).unwrap().shards_to_create;
         let mut cluster = Cluster { prophet, stores, shards: Vec::new() };
         (0..5).for_each(|_| cluster.pass(1));
         cluster.set("merge-after", "20s");
@@ -74,11 +74,11 @@ impl Cluster {
             store: self.stores[0],
             window: Duration::from_secs(2),
             requests: 8000,
-            samples: keys.iter().map(|key| (shard_of(key), Bytes::from(key.to_string()))).collect(),
+            sampled_keys: keys.iter().map(|key| (shard_of(key), Bytes::from(key.to_string()))).collect(),
             idle_shards: idle.iter().map(|n| (self.shards[*n].id, self.shards[*n].epoch.version)).collect(),
         };
         match self.prophet.ask(10, ProphetRequest::Activity(Box::new(activity))) {
-            ProphetReply::Boundaries(orders) => orders,
+            ProphetReply::SplitsAndMerges(orders) => orders,
             other => panic!("{other:?}"),
         }
     }
@@ -141,7 +141,7 @@ fn idle_neighbours_are_merged_in_pairs_and_first_boundaries_stay() {
     assert_eq!(cluster.merged(&[1, 2, 3]), [""; 0], "these are under way");
     assert_eq!(cluster.prophet.ask(1, ProphetRequest::MayMerge("m".into())), ProphetReply::Accepted);
     let inside = cluster.prophet.ask(1, ProphetRequest::MayMerge("n".into()));
-    assert_eq!(inside, ProphetReply::no_boundary(cluster.shards[2].id));
+    assert_eq!(inside, ProphetReply::key_is_not_boundary(cluster.shards[2].id));
     cluster.set("merge-after", "0s");
     (0..5).for_each(|_| cluster.pass(2));
     assert_eq!(cluster.merged(&[1, 3]), [""; 0]);
@@ -258,7 +258,7 @@ fn a_replica_that_has_missed_a_merge_goes_on_beside_the_shard_that_was_merged() 
 
 #[test]
 fn planted_bugs_fail_these_tests() {
-    if !CAN_PLANT {
+    if !CAN_PLANT_BUGS {
         return crate::skipped::skipped("this build cannot plant bugs");
     }
     for (bug, finder) in finders() {

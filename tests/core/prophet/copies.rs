@@ -2,7 +2,7 @@
 
 use matrixkv::{
     types::{Epoch, KeyRange, ShardId},
-    wire::{LeaderlessReplica, OrphanedKeysServed, Recovery},
+    wire::{LeaderlessReplica, OrphanedKeysServedElsewhere, Recovery},
 };
 
 use super::*;
@@ -56,14 +56,14 @@ impl Cluster {
         n: usize,
         leaderless: &[LeaderlessReplica],
         remnants: &[LeaderlessReplica],
-    ) -> (Vec<Recovery>, Vec<OrphanedKeysServed>) {
+    ) -> (Vec<Recovery>, Vec<OrphanedKeysServedElsewhere>) {
         let node = 10 * (n as u64 + 1);
         let info = store(self.stores[n].0, node, 1);
         let missing_shards = vec![self.left.id, self.right.id];
         let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: leaderless.to_vec(), missing_shards };
         match self.prophet.ask(node, ProphetRequest::store_heartbeat(heartbeat, remnants.to_vec())) {
-            ProphetReply::Store(orders) => (orders.recover, Vec::new()),
-            ProphetReply::StoreWithServedKeys(orders, served) => (orders.recover, served),
+            ProphetReply::StoreHeartbeat(orders) => (orders.recover, Vec::new()),
+            ProphetReply::StoreWithServedOrphans(orders, served) => (orders.recover, served),
             other => panic!("{other:?}"),
         }
     }

@@ -59,8 +59,8 @@ impl Group {
             let (address, input) = match send {
                 Send::Raft { address, from, message } => (address, Input::Raft { cluster: CLUSTER, from, message }),
                 Send::Announce { address, from, is_forwarded } => (address, Input::Announcement { from, is_forwarded }),
-                Send::Removed { address, id } => (address, Input::Removed(id)),
-                Send::Replaced { address, id } => (address, Input::Replaced(id)),
+                Send::MemberRemovedNotice { address, id } => (address, Input::Removed(id)),
+                Send::MemberReplacedNotice { address, id } => (address, Input::MemberReplacedNotice(id)),
                 answer => {
                     self.answers.push(answer);
                     continue;
@@ -247,7 +247,7 @@ pub(super) fn a_store_stays_while_prophet_needs_the_member_on_its_node() {
     group.members.remove("second:1");
     group.run(40);
     let leader = group.leader();
-    let shards = leader.heartbeat(first, 1, 1).unwrap().create;
+    let shards = leader.heartbeat(first, 1, 1).unwrap().shards_to_create;
     for (store, node) in [(second, 2), (third, 3)] {
         leader.heartbeat(store, node, 1).unwrap();
     }
@@ -350,7 +350,7 @@ fn a_founder_that_another_cluster_calls_ends_unless_it_has_three_stores() {
         assert_eq!(founder.prophet.exit_reason(), None, "{cluster} is no other one");
     }
     founder.prophet.step(founder.now, Input::ForeignCluster(ClusterId(5)));
-    assert_eq!(founder.prophet.exit_reason(), Some(MemberExit::SecondCluster(ClusterId(5))));
+    assert_eq!(founder.prophet.exit_reason(), Some(MemberExit::BootstrappedSecondCluster(ClusterId(5))));
     for (nodes, ends) in [(&[own, other][..], true), (&[own, other, other + 1], false)] {
         let mut founder = Member::found();
         nodes.iter().for_each(|node| _ = founder.register(*node));

@@ -165,7 +165,7 @@ impl Member {
                 missing_shards: vec![],
             })),
         ) {
-            ProphetReply::Store(orders) => Ok(orders),
+            ProphetReply::StoreHeartbeat(orders) => Ok(orders),
             ProphetReply::Refused(why) | ProphetReply::RefusedWithCause(_, why) => Err(why),
             other => panic!("{other:?}"),
         }
@@ -221,12 +221,12 @@ fn the_first_shards_are_created_once_and_cut_as_configured() {
     let mut prophet = Member::found();
     let first = prophet.register(10);
     let second = prophet.register(20);
-    let create = prophet.heartbeat(first, 10, 1).unwrap().create;
+    let create = prophet.heartbeat(first, 10, 1).unwrap().shards_to_create;
     assert_eq!(create.len(), 2);
     assert_eq!(create[0].range.end, b"m");
-    assert!(prophet.heartbeat(second, 20, 1).unwrap().create.is_empty());
+    assert!(prophet.heartbeat(second, 20, 1).unwrap().shards_to_create.is_empty());
     prophet.shard_heartbeat(&create[0], &[]);
-    assert_eq!(prophet.heartbeat(first, 10, 1).unwrap().create, create[1..], "a reported shard is not ordered again");
+    assert_eq!(prophet.heartbeat(first, 10, 1).unwrap().shards_to_create, create[1..], "a reported shard is not ordered again");
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn a_store_of_another_folder_or_an_earlier_incarnation_is_refused() {
 
 fn put(orders: &[OperatorCommand]) -> Peer {
     match orders {
-        [OperatorCommand { step: ShardStep::Put(peer), .. }] => *peer,
+        [OperatorCommand { step: ShardStep::PutPeer(peer), .. }] => *peer,
         other => panic!("{other:?}"),
     }
 }
@@ -250,7 +250,7 @@ fn put(orders: &[OperatorCommand]) -> Peer {
 /// Two stores, and two shards on the first of them.
 fn two_stores(prophet: &mut Member) -> (StoreId, StoreId, Shard, Shard) {
     let (first, second) = (prophet.register(10), prophet.register(20));
-    let mut created = prophet.heartbeat(first, 10, 1).unwrap().create;
+    let mut created = prophet.heartbeat(first, 10, 1).unwrap().shards_to_create;
     let right = created.pop().unwrap();
     (first, second, created.pop().unwrap(), right)
 }
@@ -465,7 +465,7 @@ fn three_stores(prophet: &mut Member) -> ([StoreId; 3], Shard, Shard) {
 
 fn explain(prophet: &mut Member, shard: &Shard) -> String {
     match prophet.ask(10, ProphetRequest::Explain(shard.id)) {
-        ProphetReply::Explained(text) => text.join("\n"),
+        ProphetReply::ShardExplanation(text) => text.join("\n"),
         other => panic!("{other:?}"),
     }
 }
@@ -488,7 +488,7 @@ fn a_learner_on_a_store_that_was_removed_meanwhile_gets_no_vote() {
     let mut prophet = Member::found_with(settings());
     let ([_, _, third], left, mut right) = three_stores(&mut prophet);
     prophet.shard_heartbeat(&left, &[]);
-    let ShardStep::Put(learner) = prophet.shard_heartbeat(&right, &[])[0].step else { panic!("no learner is ordered") };
+    let ShardStep::PutPeer(learner) = prophet.shard_heartbeat(&right, &[])[0].step else { panic!("no learner is ordered") };
     assert_eq!(learner.store, third);
     assert_eq!(prophet.ask(10, ProphetRequest::Admin(AdminRequest::RemoveStore(third))), ProphetReply::Accepted);
     right.peers.push(learner);
@@ -497,7 +497,7 @@ fn a_learner_on_a_store_that_was_removed_meanwhile_gets_no_vote() {
     // The first heartbeat has the learner saved, without which no promotion is ordered anyway.
     for _ in 0..2 {
         let orders = prophet.shard_heartbeat(&right, &all);
-        assert!(orders.iter().all(|order| !matches!(order.step, ShardStep::Put(_))), "{orders:?}");
+        assert!(orders.iter().all(|order| !matches!(order.step, ShardStep::PutPeer(_))), "{orders:?}");
     }
 }
 
@@ -738,7 +738,7 @@ fn a_drain_waits_for_stores_that_are_silent_for_a_moment() {
     let mut prophet = Member::found();
     let wanted = settings().max_replicas as u64;
     let stores: Vec<_> = (0..=wanted).map(|node| (prophet.register(10 + node), 10 + node)).collect();
-    let created = prophet.heartbeat(stores[0].0, 10, 1).unwrap().create;
+    let created = prophet.heartbeat(stores[0].0, 10, 1).unwrap().shards_to_create;
     created.iter().for_each(|shard| drop(prophet.shard_heartbeat(shard, &[])));
     let hear = |prophet: &mut Member, stores: &[(StoreId, u64)]| {
         stores.iter().for_each(|(store, node)| drop(prophet.heartbeat(*store, *node, 1)));

@@ -30,7 +30,7 @@ impl Member {
             let heartbeat =
                 StoreHeartbeat { info, quarantined: vec![], leaderless: leaderless.to_vec(), missing_shards };
             match self.ask(node, ProphetRequest::StoreHeartbeat(Box::new(heartbeat))) {
-                ProphetReply::Store(orders) => orders,
+                ProphetReply::StoreHeartbeat(orders) => orders,
                 other => panic!("{other:?}"),
             }
         };
@@ -49,7 +49,7 @@ impl Member {
 fn a_shard_goes_on_with_the_longest_log() {
     let mut prophet = Member::found();
     let stores: Vec<_> = (1..6).map(|node| prophet.register(node * 10)).collect();
-    let mut created = prophet.heartbeat(stores[0], 10, 1).unwrap().create;
+    let mut created = prophet.heartbeat(stores[0], 10, 1).unwrap().shards_to_create;
     let (alone, mut shard) = (created.pop().unwrap(), created.pop().unwrap());
     let peer = |n: usize| Peer { replica: ReplicaId(900 + n as u64), store: stores[n], role: PeerRole::Voter };
     shard.peers.extend((1..5).map(peer));
@@ -104,7 +104,7 @@ fn a_shard_goes_on_with_the_longest_log() {
 fn both_halves_go_on_with_the_rows_of_a_replica_that_has_not_split() {
     let mut prophet = Member::found();
     let stores: Vec<_> = (1..4).map(|node| prophet.register(node * 10)).collect();
-    let created = prophet.heartbeat(stores[0], 10, 1).unwrap().create;
+    let created = prophet.heartbeat(stores[0], 10, 1).unwrap().shards_to_create;
     let on_all = |shard: &Shard, first: u64| {
         let peer = |n: usize| Peer { replica: ReplicaId(first + n as u64), store: stores[n], role: PeerRole::Voter };
         Shard { peers: (0..3).map(peer).collect(), epoch: Epoch { conf_ver: 5, version: 2 }, ..shard.clone() }
@@ -132,7 +132,7 @@ fn both_halves_go_on_with_the_rows_of_a_replica_that_has_not_split() {
 /// Four stores, a shard of all keys on the first three, and the id of another shard.
 fn four_stores(prophet: &mut Member) -> (Vec<StoreId>, Shard, ShardId) {
     let stores: Vec<_> = (1..5).map(|node| prophet.register(node * 10)).collect();
-    let created = prophet.heartbeat(stores[0], 10, 1).unwrap().create;
+    let created = prophet.heartbeat(stores[0], 10, 1).unwrap().shards_to_create;
     let peer = |n: usize| Peer { replica: ReplicaId(900 + n as u64), store: stores[n], role: PeerRole::Voter };
     let (peers, epoch) = ((0..3).map(peer).collect(), Epoch { conf_ver: 5, version: 2 });
     let reply = prophet.ask(10, ProphetRequest::SplitIds { shard: created[0].id, replicas: 3 });
@@ -277,7 +277,7 @@ fn an_order_that_is_not_carried_out_is_reported_once() {
     let recovered = order_for_last(&mut prophet, &stores, &last).remove(0).new_shards.remove(0);
     let is_named = |line: &String| line.contains("node30") && line.contains("has not carried out the recovery");
     let is_explained = |prophet: &mut Member| match prophet.ask(1, ProphetRequest::Explain(recovered.id)) {
-        ProphetReply::Explained(lines) => lines.iter().any(is_named),
+        ProphetReply::ShardExplanation(lines) => lines.iter().any(is_named),
         other => panic!("{other:?}"),
     };
     assert!(is_explained(&mut prophet));

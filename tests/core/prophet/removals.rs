@@ -3,7 +3,7 @@
 use std::{assert_matches, collections::BTreeSet};
 
 use matrixkv::{
-    planted::{Bug, CAN_PLANT, plant},
+    planted::{Bug, CAN_PLANT_BUGS, plant},
     types::{Epoch, KeyRange},
 };
 
@@ -38,7 +38,7 @@ impl Cluster {
     fn new(stores: usize) -> Cluster {
         let mut prophet = Member::found_with(ClusterSettings { leader_limit: 0, shard_limit: 0, ..settings() });
         let stores: Vec<_> = (0..stores).map(|place| prophet.register(node(place))).collect();
-        let created = prophet.heartbeat(stores[0], node(0), 1).unwrap().create;
+        let created = prophet.heartbeat(stores[0], node(0), 1).unwrap().shards_to_create;
         let mut shards = created.into_iter().map(|shard| {
             let replica = |store: &StoreId| ReplicaId(shard.id.0 * 100_000 + store.0);
             let peers =
@@ -111,9 +111,9 @@ impl Cluster {
     }
 
     fn obey(&mut self, step: ShardStep) {
-        let (ShardStep::Put(peer) | ShardStep::Remove(peer)) = step else { panic!("{step:?}") };
+        let (ShardStep::PutPeer(peer) | ShardStep::Remove(peer)) = step else { panic!("{step:?}") };
         self.shard.peers.retain(|known| known.replica != peer.replica);
-        if let ShardStep::Put(peer) = step {
+        if let ShardStep::PutPeer(peer) = step {
             self.shard.peers.push(peer);
         }
         self.shard.epoch.conf_ver += 1;
@@ -147,7 +147,7 @@ impl Cluster {
         let info = StoreInfo { node: NodeToken(folder), ..store(id.0, node(place), 1) };
         let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], missing_shards: vec![] };
         let reply = self.prophet.ask(folder, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
-        assert_matches!(reply, ProphetReply::Store(_));
+        assert_matches!(reply, ProphetReply::StoreHeartbeat(_));
     }
 
     fn is_removal_refused(&mut self, place: usize, reason: &str) -> bool {
@@ -203,7 +203,7 @@ fn the_voter_of_a_lost_folder_goes_before_that_of_a_node_that_is_down() {
         assert_eq!([cluster.state(1), cluster.state(4)], [StoreState::Down; 2]);
         cluster.stores.push(store);
         if has_surplus {
-            cluster.obey(ShardStep::Put(Peer { replica: ReplicaId(1), store, role: PeerRole::Voter }));
+            cluster.obey(ShardStep::PutPeer(Peer { replica: ReplicaId(1), store, role: PeerRole::Voter }));
         }
         cluster.set("replica-schedule-limit", "64");
         cluster.obey_all();
@@ -387,7 +387,7 @@ pub(super) const PLANTED: &[(Bug, &str, fn())] = tests_of_bugs![
 
 #[test]
 fn planted_bugs_fail_these_tests() {
-    if !CAN_PLANT {
+    if !CAN_PLANT_BUGS {
         return crate::skipped::skipped("this build cannot plant bugs");
     }
     for (bug, name, test) in PLANTED {
@@ -411,7 +411,7 @@ fn a_command_outlasts_a_change_that_prophet_had_not_heard_of() {
     };
     assert_matches!(order_after(RemoveReplica, 1), (Some(ShardStep::Remove(peer)), store) if peer.store == store);
     assert_matches!(order_after(TransferLeader, 1), (Some(ShardStep::TransferLeader(peer)), store) if peer.store == store);
-    assert_matches!(order_after(AddReplica, 3), (Some(ShardStep::Put(peer)), store) if peer.store == store);
+    assert_matches!(order_after(AddReplica, 3), (Some(ShardStep::PutPeer(peer)), store) if peer.store == store);
 }
 
 #[test]
@@ -420,5 +420,5 @@ fn a_removal_that_a_change_has_made_unsafe_is_not_decided_again() {
     assert_eq!(cluster.admin(AdminRequest::RemoveReplica(cluster.shard.id, cluster.stores[0])), ProphetReply::Accepted);
     cluster.obey(ShardStep::Remove(cluster.shard.peers[2]));
     cluster.obey(ShardStep::Remove(cluster.shard.peers[1]));
-    assert_matches!(cluster.report(), Some(ShardStep::Put(_)), "the last voter stays, and the shard is repaired");
+    assert_matches!(cluster.report(), Some(ShardStep::PutPeer(_)), "the last voter stays, and the shard is repaired");
 }

@@ -2,7 +2,7 @@
 
 use matrixkv::{
     planted::Bug,
-    restore::{RestoreWait, WaitOutcome},
+    restore::{RestoreWait, RestoreWaitOutcome},
     types::{Epoch, KeyRange, ShardId},
     wire::{LeaderlessReplica, Recovery, RestoreQueryReply, RestoreReport},
 };
@@ -37,7 +37,7 @@ fn restored(shards: &[(u64, KeyRange, u64)]) -> (Member, Vec<Folder>) {
     prophet.prophet.report_for_restore(member(1, "first"), &mut own);
     let mut wait = RestoreWait::new("monday".into(), own, vec![Incarnation(1)]);
     let answers = reports.into_iter().map(|report| RestoreQueryReply::Waiting(Box::new(report)));
-    let Some(WaitOutcome::Participate(plan)) = wait.step(answers.collect()) else { panic!("{}", wait.wait_reason()) };
+    let Some(RestoreWaitOutcome::Participate(plan)) = wait.step(answers.collect()) else { panic!("{}", wait.wait_reason()) };
     prophet.prophet =
         Prophet::open_idle(prophet.now, Incarnation(2), config(), Rng::new(1), &prophet.engine.view()).unwrap();
     prophet.prophet.resume(NodeToken(1), Some(&plan));
@@ -137,7 +137,7 @@ fn restore_on_full_disks() {
     orders_for(&shards, 1);
     shards[0].peers.pop();
     shards[0].epoch.conf_ver += 1;
-    let is_added = |order: &OperatorCommand| matches!(order.step, ShardStep::Put(_));
+    let is_added = |order: &OperatorCommand| matches!(order.step, ShardStep::PutPeer(_));
     assert!(!orders_for(&shards, 1).iter().any(is_added));
 }
 

@@ -27,7 +27,7 @@ impl Member {
         // The schedulers look at the version.
         self.wait(1);
         match reply {
-            ProphetReply::Store(orders) => Ok((orders.version, orders.data_dir_version)),
+            ProphetReply::StoreHeartbeat(orders) => Ok((orders.version, orders.target_data_dir_version)),
             ProphetReply::Refused(why) => Err(why),
             other => panic!("{other:?}"),
         }
@@ -71,7 +71,7 @@ fn only_stores_in_use_count() {
     let mut prophet = Member::found();
     let [first, gone] = [10, 20].map(|node| (prophet.register(node), node));
     prophet.report_version(gone, OLD, OLD).unwrap();
-    let created = prophet.heartbeat(first.0, 10, 1).unwrap().create;
+    let created = prophet.heartbeat(first.0, 10, 1).unwrap().shards_to_create;
     created.iter().for_each(|shard| drop(prophet.shard_heartbeat(shard, &[])));
     prophet.report_version(first, NEW, NEW).unwrap();
     assert_eq!(prophet.report_version(first, NEW, NEW), Ok((OLD, OLD)));
@@ -89,7 +89,7 @@ fn only_stores_in_use_count() {
 const UNSTAMPED: ClusterVersion = ClusterVersion(6);
 
 fn knowledge(prophet: &mut Member) -> ClusterKnowledge {
-    let ProphetReply::Knowledge(knowledge) = prophet.ask(10, ProphetRequest::Knowledge) else { panic!() };
+    let ProphetReply::ClusterKnowledge(knowledge) = prophet.ask(10, ProphetRequest::ClusterKnowledge) else { panic!() };
     *knowledge
 }
 

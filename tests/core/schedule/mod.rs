@@ -125,7 +125,7 @@ impl Made {
             settings: &self.settings,
             stores: &self.stores,
             location_counts: &[],
-            restore_min_voters: None,
+            fewest_voters_during_restore: None,
             view: &self.view,
             now: self.now,
         }
@@ -324,7 +324,7 @@ fn a_store_takes_max_snapshots_at_once() {
     for id in 2..5 {
         made.sized(id, &[1, 2], 8 * MB);
         let learner = Peer { replica: replica(id, 3), store: StoreId(3), role: PeerRole::Learner };
-        made.start(id, OperatorKind::Repair, vec![ShardStep::Put(learner)]);
+        made.start(id, OperatorKind::Repair, vec![ShardStep::PutPeer(learner)]);
     }
     assert!(blocked(made.check(&heartbeat)).contains("is being sent 3 snapshots"));
     made.settings.max_snapshots = 4;
@@ -499,7 +499,7 @@ fn a_replica_moves_to_where_its_shard_is_more_apart() {
     let labels = vec![("zone".into(), "c".to_string())];
     made.hear(StoreInfo { labels, ..info(4) }, vec![]);
     let draft = draft(location::check(&made.cluster(), &heartbeat));
-    assert_eq!((draft.kind, draft.add), (OperatorKind::Location, Some(StoreId(4))));
+    assert_eq!((draft.kind, draft.add), (OperatorKind::SpreadLocations, Some(StoreId(4))));
     let remove = draft.remove.unwrap();
     assert!([replica(1, 1), replica(1, 2)].contains(&remove), "one of those that share a zone");
     made.carry_out(ShardId(1), &draft);

@@ -90,7 +90,7 @@ fn moves(cluster: &Cluster) -> Vec<Move> {
                 let may_move = route.peer_on(*giver).is_some()
                     && scheduler::balance_blocker(cluster, heartbeat).is_none()
                     && cluster.placement_blocker(route, *taker).is_none()
-                    && cluster.isolation(*taker, others()) >= cluster.isolation(*giver, others())
+                    && cluster.isolation_level(*taker, others()) >= cluster.isolation_level(*giver, others())
                     && 2.0 * cluster.replica_weight(heartbeat.size) <= heavy - light;
                 if may_move {
                     moves.push((*shard, *giver, *taker));
@@ -154,7 +154,7 @@ fn assert_indexes(made: &Made) {
             running.filter(|operator| operator.steps[operator.steps_done..].iter().any(is_meant)).count() as u64
         };
         let comes =
-            |step: &ShardStep| matches!(step, ShardStep::Put(to) if to.store == store && to.role == PeerRole::Learner);
+            |step: &ShardStep| matches!(step, ShardStep::PutPeer(to) if to.store == store && to.role == PeerRole::Learner);
         let goes = |step: &ShardStep| matches!(step, ShardStep::Remove(from) if from.store == store);
         let counted = (
             view.operators.incoming_shards(store).count() as u64,
@@ -208,7 +208,7 @@ pub fn steps(made: &Made, shard: ShardId, draft: &OperatorDraft) -> Vec<ShardSte
     let known = &made.view.shards[&shard].route.shard;
     let peer = |replica: Option<ReplicaId>| replica.and_then(|replica| known.peer(replica)).copied();
     let new = draft.add.map(|store| Peer { replica: replica(shard.0, store.0), store, role: PeerRole::Learner });
-    let put = new.map(ShardStep::Put);
+    let put = new.map(ShardStep::PutPeer);
     put.into_iter()
         .chain(peer(draft.transfer_to).map(ShardStep::TransferLeader))
         .chain(peer(draft.remove).map(ShardStep::Remove))

@@ -82,7 +82,7 @@ fn a_repair_waits_for_a_busy_store_in_its_zone_but_not_for_one_that_is_stuck_or_
         let learner = Peer { replica: replica(shard, 5), store: StoreId(5), role: PeerRole::Learner };
         let behind = ShardHeartbeat { caught_up: vec![], ..made.view.shards[&ShardId(shard)].clone() };
         assert!(made.view.record_shard_heartbeat(behind));
-        made.start(shard, OperatorKind::Repair, vec![ShardStep::Put(learner)]);
+        made.start(shard, OperatorKind::Repair, vec![ShardStep::PutPeer(learner)]);
     }
     let next = made.view.shards[&ShardId(4)].clone();
     assert!(blocked(made.check(&next)).contains("it waits for store-5"));

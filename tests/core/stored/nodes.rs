@@ -22,7 +22,7 @@ const NOTES: [(HealthNote, &str); 12] = [
     (HealthNote::NotReady, "its readiness"),
     (HealthNote::OtherClusters, "peers of its own cluster"),
     (HealthNote::RestorePending, "a decided restore"),
-    (HealthNote::IgnoresStores, "folders of its own history"),
+    (HealthNote::IgnoresOtherStores, "folders of its own history"),
     (HealthNote::SuspectConfig, "a sound configuration"),
     (HealthNote::Standalone, "other machines"),
     (HealthNote::ConsoleAddress, "its console"),
@@ -68,7 +68,7 @@ proptest! {
             ..StoreInfo::default()
         };
         if let Some(url) = url {
-            store.etcd_port = if url.is_empty() { EtcdPort::Closed } else { EtcdPort::At(url) };
+            store.etcd_port = if url.is_empty() { EtcdPort::Closed } else { EtcdPort::ServedAt(url) };
         }
         assert_form(&store, &released_store(numbers, &released));
     }
@@ -126,7 +126,7 @@ proptest! {
     #[test]
     fn an_operator_has_the_released_bytes((shard, done, age_ms) in any::<(u64, u32, u64)>(), steps in vec(".{0,9}", 0..3)) {
         let (kind, reason, outcome) = ("admin".into(), "why".into(), "done".into());
-        let operator = OperatorInfo { shard: ShardId(shard), kind, steps, done, reason, outcome, age_ms, end: None };
+        let operator = OperatorInfo { shard: ShardId(shard), kind, steps, completed_steps: done, reason, outcome, age_ms, end: None };
         assert_form(&operator, &(shard, "admin", &operator.steps, done, "why", "done", age_ms));
     }
 

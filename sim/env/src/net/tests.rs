@@ -129,7 +129,7 @@ impl TestNode {
             NetworkEvent::Message { .. } => "raft".into(),
             NetworkEvent::PeerUp { peer, .. } => format!("up {}", peer.incarnation),
             NetworkEvent::PeerLost { .. } => "lost".into(),
-            NetworkEvent::NotAccepted { calls } => format!("not taken: {calls:?}"),
+            NetworkEvent::RequestsNotAccepted { calls } => format!("not taken: {calls:?}"),
             NetworkEvent::PeerGone { .. } => "gone".into(),
             NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => format!("dropped {}", call.0),
             NetworkEvent::Dropped { .. } => "dropped a message that expects no answer".into(),

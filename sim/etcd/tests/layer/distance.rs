@@ -77,7 +77,7 @@ fn revisions_in(shards: u64) -> i64 {
     };
     let count = simulate(setup, async |cluster| {
         for shard in 1..shards {
-            cluster.rows(|stored| stored.split(layout().current(key(shard * KEYS / shards).as_bytes())));
+            cluster.rows(|stored| stored.split(layout().current_value_key(key(shard * KEYS / shards).as_bytes())));
         }
         join_all((0..4).map(|caller| write(cluster, caller))).await;
         cluster.head().revision

@@ -22,7 +22,7 @@ fn a_read_takes_the_mark_before_the_rows_and_the_head_after_them() {
         run(async |cluster| {
             cluster.client(0).put("key/a", "", 0).await.unwrap();
             applied(cluster).await;
-            cluster.once(fate, |access| access.node == 1 && access.is(Kind::Read, &layout().current(&[])));
+            cluster.once(fate, |access| access.node == 1 && access.is(Kind::Read, &layout().current_value_key(&[])));
             let delete = async {
                 sleep(millis(300)).await;
                 cluster.client(0).delete("key/").await.unwrap();
@@ -78,7 +78,7 @@ fn a_new_generation_drops_the_cache_and_cancels_the_watchers() {
         // A tool has emptied the keyspace, and left its revision.
         let head = cluster.head();
         let head = Head { generation: 9, sequencer: 0, node: 0, commits: head.commits + 9, ..head };
-        let changes = [(layout().head(), Some(head.encode_to_vec().into())), (layout().current(b"a"), None)];
+        let changes = [(layout().head(), Some(head.encode_to_vec().into())), (layout().current_value_key(b"a"), None)];
         cluster.tamper(|stored| stored.write(changes));
         assert_eq!(client.get("a").await, Ok(None));
         assert!(stream.next::<WatchResponse>().await.unwrap().canceled);

@@ -6,7 +6,7 @@ const RAISE: i64 = rows::RESTORE_REVISION_BUMP;
 
 /// Gives the attachments, the current rows and the log with the head a shard each.
 fn split(cluster: &Cluster) {
-    for boundary in [layout().current(&[]), layout().log(0)] {
+    for boundary in [layout().current_value_key(&[]), layout().log(0)] {
         cluster.rows(|stored| stored.split(boundary));
     }
 }
@@ -21,7 +21,7 @@ fn the_log_is_replayed_into_an_old_shard_whatever_the_mark_says() {
         split(cluster);
         cluster.client(0).put("a", "new", 0).await.unwrap();
         applied(cluster).await;
-        cluster.restore(|stored| stored.take_back(&layout().current(b"a"), 0));
+        cluster.restore(|stored| stored.take_back(&layout().current_value_key(b"a"), 0));
         repaired(cluster).await;
         assert_eq!(cluster.client(1).get("a").await, Ok(Some("new".into())));
     });
@@ -53,7 +53,7 @@ fn a_key_gets_the_attachment_that_it_lacks_and_expires() {
         applied(cluster).await;
         cluster.restore(|stored| stored.take_back(&layout().attachment(7, b"a"), 0));
         repaired(cluster).await;
-        until(cluster, "the key expires", || !has_row(cluster, &layout().current(b"a"))).await;
+        until(cluster, "the key expires", || !has_row(cluster, &layout().current_value_key(b"a"))).await;
     });
 }
 
@@ -95,7 +95,7 @@ fn a_late_write_of_a_failed_repair_changes_nothing() {
         split(cluster);
         cluster.client(0).put("a", "old", 0).await.unwrap();
         applied(cluster).await;
-        cluster.restore(|stored| stored.take_back(&layout().current(b"a"), 0));
+        cluster.restore(|stored| stored.take_back(&layout().current_value_key(b"a"), 0));
         cluster.once(Fate::Postpone(secs(20)), is_applying);
         repaired(cluster).await;
         cluster.client(0).put("a", "new", 0).await.unwrap();

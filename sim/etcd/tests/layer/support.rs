@@ -40,7 +40,7 @@ pub fn is_commit(access: &Access) -> bool {
 }
 
 pub fn is_applying(access: &Access) -> bool {
-    access.is(Kind::Write, &layout().current(&[]))
+    access.is(Kind::Write, &layout().current_value_key(&[]))
 }
 
 /// Refuses all accesses that `is_meant`, and lets the others pass.

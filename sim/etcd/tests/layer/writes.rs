@@ -46,7 +46,7 @@ fn a_late_part_of_a_failed_attempt_spares_the_committed_one() {
         let keys = || (0..9).map(|number| format!("key/{number}"));
         client.put("first", "", 0).await.unwrap();
         applied(cluster).await;
-        let parts = layout().part(0, 0, 0).slice(..layout().head().len());
+        let parts = layout().staged_part_key(0, 0, 0).slice(..layout().head().len());
         cluster.once(Fate::Postpone(secs(2)), move |access| access.is(Kind::Write, &parts));
         // The routing tries a refused write again, so the first attempt must lose its caller.
         timeout(millis(25), transact(&client, &puts(keys(), "failed"))).await.unwrap_err();
@@ -115,7 +115,7 @@ fn a_late_write_of_an_applier_does_not_enter_a_restored_keyspace() {
             }
         });
         sleep(secs(3)).await;
-        assert!(!has_row(cluster, &layout().current(b"a")));
+        assert!(!has_row(cluster, &layout().current_value_key(b"a")));
     });
 }
 

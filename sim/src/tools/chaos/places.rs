@@ -144,7 +144,7 @@ fn build(cargo: &Path, folder: &Path) -> Result<(), String> {
     let mut command = nested_cargo(cargo);
     command.args(["build", "--quiet", "-p", "matrixkv", "--bin", "matrixkv", "--target-dir"]).arg(target);
     command.args(["--profile", if profile == "debug" { "dev" } else { profile }]);
-    if matrixkv::planted::CAN_PLANT {
+    if matrixkv::planted::CAN_PLANT_BUGS {
         command.args(["--features", "planted"]);
     }
     run_cargo(&mut command)

@@ -72,7 +72,7 @@ pub(super) struct Schedule {
 
 impl Schedule {
     pub fn new() -> Schedule {
-        probe::listen();
+        probe::start_counting_hits();
         probe::take_counts();
         let (lines, ends, features, probes, last_probes) = Default::default();
         Schedule { cluster: Cluster::default(), lines, ends, features, probes, last_probes, last_probes_at: 0 }

@@ -95,10 +95,10 @@ impl Run {
         }
         // The first store is to create all shards.
         let (first, node) = living.first_key_value().expect("there are several stores");
-        let ProphetReply::Store(orders) = member.ask(*node, heartbeat(*first, *node))? else {
+        let ProphetReply::StoreHeartbeat(orders) = member.ask(*node, heartbeat(*first, *node))? else {
             return Err(format!("Prophet refuses {first}"));
         };
-        let stores = Stores::new(living, orders.create);
+        let stores = Stores::new(living, orders.shards_to_create);
         let ordered = Span { simulated: Duration::ZERO, busy: Duration::ZERO };
         Ok(Run { options, began, member, stores, tick: 0, ordered })
     }

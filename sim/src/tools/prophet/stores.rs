@@ -136,7 +136,7 @@ impl Stores {
             let Shard { peers, epoch, .. } = &mut route.shard;
             match step {
                 ShardStep::TransferLeader(peer) => return route.leader = Some(peer),
-                ShardStep::Put(peer) => {
+                ShardStep::PutPeer(peer) => {
                     peers.retain(|known| known.replica != peer.replica);
                     peers.push(peer);
                 }

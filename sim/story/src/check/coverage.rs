@@ -42,9 +42,9 @@ impl Coverage {
 /// The shard of a fact and its kind, from 1 on; `None` for facts that come all the time.
 fn kind(fact: &TraceEvent) -> Option<(ShardId, u8)> {
     let (shard, kind) = match fact {
-        TraceEvent::Opened { shard, index: 0, .. } => (shard, 1),
-        TraceEvent::Opened { shard, .. } => (shard, 2),
-        TraceEvent::Voting { shard, .. } => (shard, 3),
+        TraceEvent::ReplicaOpened { shard, index: 0, .. } => (shard, 1),
+        TraceEvent::ReplicaOpened { shard, .. } => (shard, 2),
+        TraceEvent::VoteAboutToPersist { shard, .. } => (shard, 3),
         TraceEvent::BecameLeader { shard, .. } => (shard, 4),
         TraceEvent::TransferringLeader { shard, .. } => (shard, 5),
         TraceEvent::SteppedDown { shard, .. } => (shard, 6),
@@ -53,13 +53,13 @@ fn kind(fact: &TraceEvent) -> Option<(ShardId, u8)> {
         TraceEvent::SnapshotInstalled { shard, .. } => (shard, 9),
         TraceEvent::SplitProposed { shard } => (shard, 10),
         TraceEvent::Split { left, .. } => (&left.id, 11),
-        TraceEvent::Destroyed { shard, .. } => (shard, 12),
+        TraceEvent::ReplicaDestroyed { shard, .. } => (shard, 12),
         TraceEvent::Quarantined { shard, .. } => (shard, 13),
         TraceEvent::StaleMessage { shard, kind: what } => (shard, 14 + *what as u8),
         TraceEvent::DescriptorChanged { shard, .. } => (&shard.id, 32 + shard.peers.len().min(15) as u8),
         TraceEvent::OperatorEnded { is_done, .. } => (&ShardId::METADATA, 48 + u8::from(*is_done)),
-        TraceEvent::Frozen { shard, .. } => (&shard.id, 50),
-        TraceEvent::Merging { shard, .. } => (shard, 51),
+        TraceEvent::ShardFrozen { shard, .. } => (&shard.id, 50),
+        TraceEvent::ShardMerging { shard, .. } => (shard, 51),
         TraceEvent::Merged { left, .. } => (&left.id, 52),
         _ => return None,
     };
@@ -78,7 +78,7 @@ mod tests {
             let mut coverage = Coverage::default();
             for (node, index) in facts {
                 let (shard, replica) = (ShardId(3), ReplicaId(1 + *node as u64));
-                let fact = TraceEvent::Opened {
+                let fact = TraceEvent::ReplicaOpened {
                     shard,
                     replica,
                     index: *index,

@@ -97,12 +97,12 @@ impl Moment {
             TraceEvent::RowChanged { change, .. } if matches!(change.cause, ChangeCause::Transaction { .. }) => {
                 Some(Moment::Settled)
             }
-            TraceEvent::Voting { .. } => Some(Moment::Voting),
+            TraceEvent::VoteAboutToPersist { .. } => Some(Moment::Voting),
             TraceEvent::TransferringLeader { .. } => Some(Moment::Transferring),
             TraceEvent::Voted { vote, .. } if !vote.is_none() => Some(Moment::Voted),
             TraceEvent::Split { right, .. } if newest(right.id).is_none() => Some(Moment::Applied),
-            TraceEvent::Frozen { .. } => Some(Moment::Frozen),
-            TraceEvent::Merging { .. } => Some(Moment::Absorbing),
+            TraceEvent::ShardFrozen { .. } => Some(Moment::Frozen),
+            TraceEvent::ShardMerging { .. } => Some(Moment::Absorbing),
             TraceEvent::Merged { right, .. } if newest(right.id).is_some() => Some(Moment::Merged),
             TraceEvent::DescriptorChanged { shard, .. } => {
                 let before = newest(shard.id).filter(|before| before.epoch.is_older_than(shard.epoch))?;

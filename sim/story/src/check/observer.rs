@@ -106,7 +106,7 @@ impl Observer {
         let mut model = self.model_mut();
         let past = model.intents.past;
         checks.judging(past, |check| self.report(past, at, check.claim(node, claim, &model)));
-        if let ReadTrace::OrphanDropped(range) = claim {
+        if let ReadTrace::OrphanedRangeDropped(range) = claim {
             model.drop_remnants(node, range);
         }
     }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use matrixkv::types::Order;
 use matrixkv::wire::{
-    Change, DataReply, Edit, Exported, Found, Op, OpResult, RangeOp, RangeReply, ReadDetail, Step, StepResult, Ttl,
+    Change, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, RangeOp, RangeReply, ReadDetail, Step, StepResult, Ttl,
     TxnId, TxnOp, TxnReply, When, Write, WriteDetail, Written,
 };
 
@@ -81,7 +81,7 @@ impl Call<'_> {
 
     /// The write, unless it is known not to have happened.
     fn change(&self) -> Option<&Write> {
-        self.write().filter(|_| self.written().is_none_or(|written| written.condition_result.is_done))
+        self.write().filter(|_| self.written().is_none_or(|written| written.condition_result.is_applied))
     }
 
     /// The value that it puts.
@@ -145,7 +145,7 @@ impl Call<'_> {
             (TxnOp::Decide(owner, keys), TxnReply::Decided { settled, .. }) if owner.id == id => {
                 keys.get(settled.clone())?
             }
-            (TxnOp::Settle(own, keys), TxnReply::Settled(count)) if *own == id => keys.get(..*count)?,
+            (TxnOp::Settle(own, keys), TxnReply::KeysSettled(count)) if *own == id => keys.get(..*count)?,
             _ => return None,
         };
         released.iter().any(|(other, _)| other == key).then_some(at)
@@ -166,7 +166,7 @@ impl Call<'_> {
     /// The content before a write, if the answer has it.
     fn old(&self) -> Option<Content> {
         self.write().filter(|write| write.detail == WriteDetail::OldValue)?;
-        Some(self.written()?.old.as_deref().map(text))
+        Some(self.written()?.old_value.as_deref().map(text))
     }
 }
 
@@ -327,9 +327,9 @@ impl History {
                 self.read_rows(call, &rows, next.as_deref().unwrap_or(&range.end));
             }
             (Op::Txn(op), OpResult::Txn(answer)) => self.read_in_transaction(call, op, answer),
-            (Op::Export { view, .. }, OpResult::Exported(Exported { rows, end, next, .. })) => {
+            (Op::Export { view, .. }, OpResult::Exported(ExportedPage { rows, end, next, .. })) => {
                 let holds_view = |other: &&Call| match other.answer {
-                    Some((_, OpResult::Exported(Exported { next: Some((_, held)), .. }))) => Some(*held) == *view,
+                    Some((_, OpResult::Exported(ExportedPage { next: Some((_, held)), .. }))) => Some(*held) == *view,
                     _ => false,
                 };
                 let first_page = calls.iter().find(holds_view).unwrap_or(call);
@@ -348,7 +348,7 @@ impl History {
         let Op::Range(op) = &call.request.op else { return };
         let RangeOp::Delete(range) = &**op else { return };
         let is_deleted = |key: &&String| match call.answer {
-            Some((_, OpResult::Range(RangeReply::Next(stop) | RangeReply::Locked(stop)))) if key.as_bytes() >= stop => {
+            Some((_, OpResult::Range(RangeReply::ContinueAt(stop) | RangeReply::Locked(stop)))) if key.as_bytes() >= stop => {
                 false
             }
             _ => range.contains(key.as_bytes()),
@@ -360,7 +360,7 @@ impl History {
 
     /// A key that is in doubt was not read. The programs of stories read no key that they write.
     fn read_in_transaction(&mut self, call: &Call, op: &TxnOp, answer: &TxnReply) {
-        let mut add = |key: &Bytes, found: &Option<Found>| {
+        let mut add = |key: &Bytes, found: &Option<FoundValue>| {
             self.add_read(call, text(key), found.as_ref().map(|found| text(&found.value)));
         };
         match (op, answer) {
@@ -405,7 +405,7 @@ impl History {
 
     /// The TTL that is left fits a write of that value.
     fn judge_ttl(&mut self, call: &Call, calls: &[Call]) {
-        let Some((at, OpResult::Found(Some(Found { millis_left, value, .. }), ReadDetail::Ttl))) = call.answer else {
+        let Some((at, OpResult::Found(Some(FoundValue { millis_left, value, .. }), ReadDetail::Ttl))) = call.answer else {
             return;
         };
         let fits = |write: &Call| match (write.change().map(|change| change.ttl), millis_left) {
@@ -452,7 +452,7 @@ impl History {
             #[allow(unreachable_patterns, reason = "a new edit needs a model only when stories send it")]
             _ => return self.contradict(call, format!("the history has no operation for {edit:?}")),
         };
-        let sum = call.written().filter(|_| f == Function::Add).map(|written| written.number.to_string());
+        let sum = call.written().filter(|_| f == Function::Add).map(|written| written.numeric_result.to_string());
         self.add(call, key, f, argument, sum);
         self.end_ttl(call, *ttl);
     }

@@ -8,7 +8,7 @@ use matrixkv::wire::{
     Change, DataReply, Effect, KeyUse, LockOwner, LockRequest, ObservedKey, Op, OpResult, Settlements, Ttl, TxnId,
     TxnOp, TxnReply,
 };
-use matrixkv::{store::Overdue, types::StoreId};
+use matrixkv::{store::OverdueTxnKeys, types::StoreId};
 
 use super::{Cluster, commands::Words, txn};
 use crate::check::online::keys::PRIMARY_LOCK_MARK;
@@ -37,7 +37,7 @@ impl Coordinator {
     fn new(owner: LockOwner, values: BTreeMap<Bytes, Bytes>, waits: bool) -> Coordinator {
         let keys = values.keys().map(|key| (key.clone(), KeyUse::UPDATE));
         let lock = |key| {
-            TxnOp::Lock(LockRequest { owner: owner.clone(), keys: vec![key], waits, write_id: None, may_grow: true })
+            TxnOp::Lock(LockRequest { owner: owner.clone(), keys: vec![key], waits_on_conflict: waits, write_id: None, may_use_more_disk: true })
         };
         let requests = std::iter::once((owner.primary.clone(), KeyUse::default())).chain(keys).map(lock).collect();
         Coordinator { owner, values, effects: Vec::new(), requests, tickets: Vec::new() }
@@ -65,7 +65,7 @@ impl Coordinator {
                 self.settle(all.into_iter().collect(), true);
             }
             (_, TxnReply::NoPrimaryLock) => self.settle(self.released(), false),
-            (_, TxnReply::Settled(1)) => {}
+            (_, TxnReply::KeysSettled(1)) => {}
             (op, _) => panic!("{op:?} is answered with {answer:?}"),
         }
     }
@@ -91,7 +91,7 @@ impl Coordinator {
     fn settle(&mut self, keys: Settlements, has_primary: bool) {
         let LockOwner { id, primary } = self.owner.clone();
         self.requests = keys.into_iter().map(|key| TxnOp::Settle(id, vec![key])).collect();
-        self.requests.extend(has_primary.then(|| TxnOp::Forget(vec![(primary, id)])));
+        self.requests.extend(has_primary.then(|| TxnOp::RemovePrimaryLocks(vec![(primary, id)])));
     }
 }
 
@@ -109,7 +109,7 @@ impl Coordinators {
     }
 
     /// A store reports keys that have been locked for too long. The store's node would end their transaction.
-    pub fn take_overdue(&mut self, Overdue { owner, keys, .. }: Overdue) {
+    pub fn take_overdue(&mut self, OverdueTxnKeys { owner, keys, .. }: OverdueTxnKeys) {
         if self.0.contains_key(&(owner.primary.clone(), Role::Coordinator)) {
             self.rescue(owner, keys);
         }

@@ -42,7 +42,7 @@ impl Cuts {
             (_, ConsistentSnapshotReply::Paused, _) => drop(self.pauses.insert((store, cut), (now, None))),
             (
                 ConsistentSnapshotStep::Page { range, .. },
-                ConsistentSnapshotReply::Page(page) | ConsistentSnapshotReply::StampedPage(page, _),
+                ConsistentSnapshotReply::Page(page) | ConsistentSnapshotReply::PageWithTimestamp(page, _),
                 Some((paused, Some(resumed))),
             ) => {
                 let (at, until) = (*paused, *resumed);
@@ -93,7 +93,7 @@ impl Cluster {
                 return self.input(store, Input::WritePauseTimer { snapshot, has_expired: time == "lapse" });
             }
             "pause" => ConsistentSnapshotStep::Pause(SELDOM, words.get(4) != Some("scan")),
-            "resume" => ConsistentSnapshotStep::Resume,
+            "resume" => ConsistentSnapshotStep::ResumeWrites,
             "page" => {
                 let range = KeyRange { start: words.word(4).into(), end: Vec::new() };
                 ConsistentSnapshotStep::Page { range, rows_max: u32::MAX, bytes_max: u32::MAX }
@@ -106,7 +106,7 @@ impl Cluster {
 
     fn send_cut_step(&mut self, store: u64, cut: ConsistentSnapshotId, step: ConsistentSnapshotStep) {
         let cuts = &mut self.requests.cuts;
-        if let (ConsistentSnapshotStep::Resume, Some((_, resumed))) = (&step, cuts.pauses.get_mut(&(store, cut))) {
+        if let (ConsistentSnapshotStep::ResumeWrites, Some((_, resumed))) = (&step, cuts.pauses.get_mut(&(store, cut))) {
             resumed.get_or_insert(self.now + 1);
         }
         let ticket = Ticket(cuts.steps.len() as u64);

@@ -26,7 +26,7 @@ impl Cluster {
             "row" => batch.put(Table::Group, group_key(SHARD), rubbish),
             "entry" => batch.put(Table::Log, last.expect("there is an entry").unwrap().0, rubbish),
             "applied" => {
-                let row = ApplyState { applied: row.truncated - 1, ..row };
+                let row = ApplyState { applied: row.truncated_index - 1, ..row };
                 batch.put(Table::Group, group_key(SHARD), encode(&row).into());
             }
             "machine" => {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     store::Input,
     types::{NodeComponent, StoreId, TraceEvent},
-    wire::{DataReply, Found, Op, OpResult, Read, ReadDetail},
+    wire::{DataReply, FoundValue, Op, OpResult, Read, ReadDetail},
 };
 
 use super::{
@@ -110,7 +110,7 @@ impl Cluster {
         let found = self.serve(&fetch);
         self.stores().into_iter().for_each(|id| self.ask(id, read(ReadDetail::Version)));
         self.deliver(WAVES_MAX, &[]);
-        let Some(OpResult::Found(Some(Found { millis_left: Some(millis), .. }), _)) = found else { return };
+        let Some(OpResult::Found(Some(FoundValue { millis_left: Some(millis), .. }), _)) = found else { return };
         self.now += millis * 1_000_000;
         let end = self.now + GRACE_MILLIS * 1_000_000;
         while !self.is_violated() && self.serve(&fetch) != Some(OpResult::Found(None, ReadDetail::Ttl)) {

@@ -51,9 +51,9 @@ impl Kind {
             Input::Chunk(_) => Kind::Chunk,
             Input::ChunkAck(_) => Kind::ChunkAck,
             Input::RemovedByPeer(_) | Input::RemovedByProphet(_) => Kind::Removed,
-            Input::Alive { .. } => Kind::Alive,
-            Input::Confirm { confirmations, .. } if confirmations[0].step == ConfirmStep::Request => Kind::Confirm,
-            Input::Confirm { .. } => Kind::ConfirmAck,
+            Input::StoreAlive { .. } => Kind::Alive,
+            Input::LeadershipConfirmations { confirmations, .. } if confirmations[0].step == ConfirmStep::Request => Kind::Confirm,
+            Input::LeadershipConfirmations { .. } => Kind::ConfirmAck,
             Input::ShardOrders(_) => Kind::Order,
             Input::SplitIds { .. } => Kind::SplitIds,
             _ => Kind::Other,
@@ -135,8 +135,8 @@ impl Message {
             Input::Chunk(chunk) => Input::Chunk(chunk.clone()),
             Input::ChunkAck(ack) => Input::ChunkAck(*ack),
             Input::RemovedByPeer(removal) => Input::RemovedByPeer(*removal),
-            Input::Confirm { store, confirmations } => {
-                Input::Confirm { store: *store, confirmations: confirmations.clone() }
+            Input::LeadershipConfirmations { store, confirmations } => {
+                Input::LeadershipConfirmations { store: *store, confirmations: confirmations.clone() }
             }
             Input::ShardOrders(orders) => Input::ShardOrders(orders.clone()),
             _ => return None,

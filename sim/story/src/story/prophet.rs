@@ -6,7 +6,7 @@ use matrixkv::{
     store::{Input, Send, stored_orphaned_ranges},
     types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
-        LeaderlessReplica, MembershipQuery, OperatorCommand, OrphanedKeysServed, Recovery, Removal, ShardStep,
+        LeaderlessReplica, MembershipQuery, OperatorCommand, OrphanedKeysServedElsewhere, Recovery, RemovalNotice, ShardStep,
         StoreHeartbeatResponse,
     },
 };
@@ -46,16 +46,16 @@ impl Prophet {
         }
     }
 
-    fn removal(&self, MembershipQuery { shard, replica, conf_ver }: MembershipQuery) -> Option<Removal> {
+    fn removal(&self, MembershipQuery { shard, replica, conf_ver }: MembershipQuery) -> Option<RemovalNotice> {
         let known = self.shards.get(&shard)?;
         // A shard keeps its first key for as long as it exists.
         let has_absorbed =
             |left: &Shard| left.epoch.version > known.epoch.version && left.range.contains(&known.range.start);
         if self.shards.values().any(has_absorbed) {
-            return Some(Removal { shard, replica, epoch: Epoch::MERGED });
+            return Some(RemovalNotice { shard, replica, epoch: Epoch::MERGED });
         }
         let is_removed = known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver;
-        is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
+        is_removed.then_some(RemovalNotice { shard, replica, epoch: known.epoch })
     }
 }
 
@@ -70,11 +70,11 @@ impl Cluster {
         StoreHeartbeatResponse {
             stores: vec![],
             members: vec![],
-            create: vec![],
+            shards_to_create: vec![],
             recover: vec![],
             lost_quorum_shards: vec![],
             version: ClusterVersion::BUILD,
-            data_dir_version: ClusterVersion::BUILD,
+            target_data_dir_version: ClusterVersion::BUILD,
             settings: Box::new(self.settings.config.settings.clone()),
         }
     }
@@ -98,7 +98,7 @@ impl Cluster {
 
     fn create(&mut self, shard: Shard, on: &[u64]) {
         for &id in on {
-            let orders = StoreHeartbeatResponse { create: vec![shard.clone()], ..self.orders() };
+            let orders = StoreHeartbeatResponse { shards_to_create: vec![shard.clone()], ..self.orders() };
             self.input(id, Input::StoreHeartbeatResponse(orders));
         }
     }
@@ -135,7 +135,7 @@ impl Cluster {
 
     /// Prophet tells store `id` that these keys of its first replica are served.
     pub(super) fn serve_keys(&mut self, id: u64, range: KeyRange) {
-        self.input(id, Input::OrphansServed(vec![OrphanedKeysServed { replica: ReplicaId(id * 10), range }]));
+        self.input(id, Input::OrphanedKeysServed(vec![OrphanedKeysServedElsewhere { replica: ReplicaId(id * 10), range }]));
     }
 
     /// Each shard is to go on with the replica of store `id`. Prophet plans at the first call, and then repeats itself.
@@ -174,10 +174,10 @@ impl Cluster {
     pub(super) fn order(&mut self, id: u64, what: &str, on: u64, conf_ver: Option<u64>) {
         let second = Peer { replica: ReplicaId(on * 10 + 7), ..peer(on, PeerRole::Learner) };
         let step = match what {
-            "learner" => ShardStep::Put(peer(on, PeerRole::Learner)),
-            "voter" => ShardStep::Put(peer(on, PeerRole::Voter)),
+            "learner" => ShardStep::PutPeer(peer(on, PeerRole::Learner)),
+            "voter" => ShardStep::PutPeer(peer(on, PeerRole::Voter)),
             "remove" => ShardStep::Remove(peer(on, PeerRole::Voter)),
-            "again" => ShardStep::Put(second),
+            "again" => ShardStep::PutPeer(second),
             "drop" => ShardStep::Remove(second),
             "lead" => ShardStep::TransferLeader(peer(on, PeerRole::Voter)),
             other => panic!("no such order: {other}"),
@@ -193,10 +193,10 @@ impl Cluster {
         let Some(shard) = self.route(id, key.as_bytes()).map(|route| route.shard) else { return };
         let step = match (what, shard.peer_on(StoreId(on)).copied()) {
             ("add", None) => {
-                ShardStep::Put(Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(on, PeerRole::Learner) })
+                ShardStep::PutPeer(Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(on, PeerRole::Learner) })
             }
             ("promote", Some(peer)) if peer.role == PeerRole::Learner => {
-                ShardStep::Put(Peer { role: PeerRole::Voter, ..peer })
+                ShardStep::PutPeer(Peer { role: PeerRole::Voter, ..peer })
             }
             ("remove", Some(peer)) => ShardStep::Remove(peer),
             ("lead", Some(peer)) if peer.role == PeerRole::Voter => ShardStep::TransferLeader(peer),
@@ -242,9 +242,9 @@ impl Cluster {
                 let served = heartbeat
                     .orphaned_ranges
                     .into_iter()
-                    .map(|kept| OrphanedKeysServed { replica: kept.replica, range: kept.shard.range });
+                    .map(|kept| OrphanedKeysServedElsewhere { replica: kept.replica, range: kept.shard.range });
                 if served.len() > 0 {
-                    self.network.send(PROPHET, id, Input::OrphansServed(served.collect()));
+                    self.network.send(PROPHET, id, Input::OrphanedKeysServed(served.collect()));
                 }
                 self.network.send(PROPHET, id, Input::StoreHeartbeatResponse(self.orders()));
             }

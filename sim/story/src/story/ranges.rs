@@ -112,7 +112,7 @@ impl Cluster {
     pub(super) fn answer_offer(&mut self, from: u64, ticket: u64, reply: &DataReply) {
         let Some(offer) = self.requests.offers.iter_mut().find(|offer| offer.tickets.contains(&ticket)) else { return };
         let response = match reply {
-            DataReply::Done(OpResult::Range(RangeReply::Next(further))) if offer.is_carried => {
+            DataReply::Done(OpResult::Range(RangeReply::ContinueAt(further))) if offer.is_carried => {
                 return offer.via.iter_mut().for_each(|via| *via = further.clone());
             }
             DataReply::Done(OpResult::Range(answer)) => Some(Box::new(answer.clone())),

@@ -94,7 +94,7 @@ impl Cluster {
             "local" => {
                 let mut input = self.new_request(words.number(1), Op::get(bytes(words.word(2))));
                 if let Input::Request { request, .. } = &mut input {
-                    request.is_local = true;
+                    request.is_local_read = true;
                 }
                 self.requests.all.last_mut().expect("it was just added").is_local = true;
                 self.input(words.number(1), input);
@@ -144,7 +144,7 @@ impl Cluster {
                             let (user, session) = session.split_once('@').unwrap_or(("", session));
                             write.in_session(Sequence::new(user, session.as_bytes(), number))
                         }
-                        None => write.once(id.as_bytes()),
+                        None => write.with_deduplication_id(id.as_bytes()),
                     },
                 )
             }

@@ -218,7 +218,7 @@ impl Cluster {
         if let Some(output) = self
             .output
             .as_mut()
-            .filter(|_| !self.is_hushed || !matches!(send, Send::Raft { .. } | Send::Confirm { .. }))
+            .filter(|_| !self.is_hushed || !matches!(send, Send::Raft { .. } | Send::LeadershipConfirmations { .. }))
         {
             words::write_send(id, &send, output);
         }
@@ -226,15 +226,15 @@ impl Cluster {
             Send::Raft { to, message, .. } => (to, Input::Raft(message)),
             Send::Chunk { to, chunk } => (to, Input::Chunk(chunk)),
             Send::ChunkAck { to, ack } => (to, Input::ChunkAck(ack)),
-            Send::Removed { to, removal } => (to, Input::RemovedByPeer(removal)),
+            Send::ReplicaRemovedNotice { to, removal } => (to, Input::RemovedByPeer(removal)),
             // Other stories tick a few stores at a time, and show what quiet groups do without these messages.
             Send::Alive { to, without, wall_clock } if self.checks.is_some() => {
-                (to, Input::Alive { store: StoreId(id), without, wall_clock })
+                (to, Input::StoreAlive { store: StoreId(id), without, wall_clock })
             }
-            Send::Fullness { to, fullness } => (to, Input::Fullness(StoreId(id), fullness)),
-            Send::Confirm { to, confirmations } => (to, Input::Confirm { store: StoreId(id), confirmations }),
+            Send::DiskFullness { to, fullness } => (to, Input::Fullness(StoreId(id), fullness)),
+            Send::LeadershipConfirmations { to, confirmations } => (to, Input::LeadershipConfirmations { store: StoreId(id), confirmations }),
             Send::Reply { ticket, reply } => return self.take_answer(ticket, reply),
-            Send::Overdue(overdue) => return self.requests.coordinators.take_overdue(*overdue),
+            Send::OverdueLocks(overdue) => return self.requests.coordinators.take_overdue(*overdue),
             Send::PollResponse { ticket, polled: Ok(polled) } => {
                 let now = self.now();
                 return self.requests.watches.take_news(ticket, &polled, now);

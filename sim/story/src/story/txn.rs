@@ -33,12 +33,12 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
         "look" => TxnOp::Read(from(3).map(|key| (bytes(key), true)).collect()),
         kind @ ("hold" | "await") => {
             let keys = from(4).map(|word| key_use(word, words.word(3))).collect();
-            TxnOp::Lock(LockRequest { owner: named(), keys, waits: kind == "await", write_id: None, may_grow: true })
+            TxnOp::Lock(LockRequest { owner: named(), keys, waits_on_conflict: kind == "await", write_id: None, may_use_more_disk: true })
         }
         "decide" => TxnOp::Decide(named(), settlements()),
         "settle" => TxnOp::Settle(named().id, settlements()),
         "swap" => TxnOp::Commit(named(), Program { then: vec![step(words.word(4))], ..Program::default() }, Vec::new()),
-        "inquire" => TxnOp::Inquire(named(), words.number(4)),
+        "inquire" => TxnOp::QueryOutcomeOrAbort(named(), words.number(4)),
         "resolve" => TxnOp::Resolve(named()),
         other => panic!("no such request of a transaction: {other}"),
     };

@@ -70,7 +70,7 @@ impl Watches {
                 watch.go_on_from(Some(*last));
             }
             Some(PollOutcome::Compacted) => watch.go_on_from(None),
-            Some(PollOutcome::Elsewhere(_)) | None => {}
+            Some(PollOutcome::NotServedHere(_)) | None => {}
         }
     }
 

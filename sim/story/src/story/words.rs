@@ -7,7 +7,7 @@ use matrixkv::{
     types::{Shard, TraceEvent},
     wire::{
         ChangeEvent, ChangeKind, ConditionResult, Confirmation, ConsistentSnapshotReply, ConsistentSnapshotRow,
-        DataReply, Exported, Found, ObservedKey, OpResult, PollOutcome, ProgramResult, RaftMessage, RangeReply,
+        DataReply, ExportedPage, FoundValue, ObservedKey, OpResult, PollOutcome, ProgramResult, RaftMessage, RangeReply,
         ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteDetail, Written,
     },
 };
@@ -18,7 +18,7 @@ use crate::show;
 pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
     match send {
         Send::Raft { to, message, .. } => writeln!(out, "  {id} -> {}: {}", to.0, describe(message)).unwrap(),
-        Send::Confirm { to, confirmations } => {
+        Send::LeadershipConfirmations { to, confirmations } => {
             for Confirmation { step, term, .. } in confirmations {
                 writeln!(out, "  {id} -> {}: {step:?} in term {term}", to.0).unwrap();
             }
@@ -29,7 +29,7 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
         }
         Send::ChunkAck { to, ack } => writeln!(out, "  {id} -> {}: snapshot {:?}", to.0, ack.state).unwrap(),
         Send::Reply { ticket, reply } => writeln!(out, "  {id}: request {} {}", ticket.0, answer(reply)).unwrap(),
-        Send::Removed { to, removal } => {
+        Send::ReplicaRemovedNotice { to, removal } => {
             writeln!(out, "  {id} tells {}: {} is removed", to.0, removal.replica).unwrap()
         }
         Send::RequestSplitIds { shard, .. } => writeln!(out, "  {id} asks for ids to split {shard}").unwrap(),
@@ -39,8 +39,8 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
             }
         }
         Send::StoreHeartbeat(_) | Send::CheckMembership(_) | Send::Status(_) => {}
-        Send::Alive { .. } | Send::Fullness { .. } => {}
-        Send::Overdue(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.owner.id).unwrap(),
+        Send::Alive { .. } | Send::DiskFullness { .. } => {}
+        Send::OverdueLocks(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.owner.id).unwrap(),
         Send::ConsistentSnapshot { ticket, reply } => writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap(),
         Send::Absorb { shard, is_status_check: true, .. } => {
             writeln!(out, "  {id} asks whether {shard} may go").unwrap()
@@ -53,11 +53,11 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
             writeln!(out, "  {id}: poll {} has {news}", ticket.0).unwrap();
         }
         Send::HealthReport { report, .. } => {
-            for (store, is_heard) in &report.neighbours {
+            for (store, is_heard) in &report.neighbour_reachability {
                 writeln!(out, "  {id} {} {}", if *is_heard { "hears" } else { "misses" }, store.0).unwrap();
             }
         }
-        Send::Read(_) | Send::Scan(_) | Send::Activity(_) | Send::DiskResponse { .. } => {}
+        Send::Read(_) | Send::Scan(_) | Send::LoadReport(_) | Send::DiskResponse { .. } => {}
     }
 }
 
@@ -71,7 +71,7 @@ fn news(SpanUpdate { range, outcome, .. }: &SpanUpdate) -> String {
             format!("{range:?} {}up to {last}", changes.iter().map(change).collect::<String>())
         }
         PollOutcome::Compacted => format!("{range:?} forgotten"),
-        PollOutcome::Elsewhere(_) => format!("{range:?} elsewhere"),
+        PollOutcome::NotServedHere(_) => format!("{range:?} elsewhere"),
     }
 }
 
@@ -90,18 +90,18 @@ fn describe(message: &RaftMessage) -> String {
 
 pub(super) fn write_fact(id: u64, fact: &TraceEvent, out: &mut String) {
     match fact {
-        TraceEvent::Opened { index, .. } => writeln!(out, "  {id} opened at {index}").unwrap(),
+        TraceEvent::ReplicaOpened { index, .. } => writeln!(out, "  {id} opened at {index}").unwrap(),
         TraceEvent::BecameLeader { term, .. } => writeln!(out, "  {id} leads term {term}").unwrap(),
-        TraceEvent::Applied { index, term, .. } => writeln!(out, "  {id} applied {index} of term {term}").unwrap(),
+        TraceEvent::EntryApplied { index, term, .. } => writeln!(out, "  {id} applied {index} of term {term}").unwrap(),
         TraceEvent::SnapshotInstalled { index, .. } => writeln!(out, "  {id} installed a snapshot at {index}").unwrap(),
         TraceEvent::Split { left, right, .. } => {
             writeln!(out, "  {id} splits {} {:?} from {} {:?}", right.id, right.range, left.id, left.range).unwrap()
         }
-        TraceEvent::Frozen { shard, .. } => writeln!(out, "  {id} freezes {}", shard.id).unwrap(),
+        TraceEvent::ShardFrozen { shard, .. } => writeln!(out, "  {id} freezes {}", shard.id).unwrap(),
         TraceEvent::Merged { left: Shard { id: left, range, epoch, .. }, right, .. } => {
             writeln!(out, "  {id} merges {} into {left} {range:?} of epoch {epoch:?}", right.id).unwrap()
         }
-        TraceEvent::Destroyed { replica, .. } => writeln!(out, "  {id} destroys {replica}").unwrap(),
+        TraceEvent::ReplicaDestroyed { replica, .. } => writeln!(out, "  {id} destroys {replica}").unwrap(),
         TraceEvent::Quarantined { replica, reason, .. } => {
             writeln!(out, "  {id} quarantines {replica}: {reason}").unwrap()
         }
@@ -117,7 +117,7 @@ fn answer(reply: &DataReply) -> String {
         DataReply::Done(OpResult::Rows { rows, next: Some(_) }) => format!("read {} rows, and has more", rows.len()),
         DataReply::Done(OpResult::Rows { rows, .. }) => format!("read {} rows", rows.len()),
         DataReply::Done(OpResult::Counted { keys, .. }) => format!("counted {keys} keys"),
-        DataReply::Done(OpResult::Exported(Exported { rows, next, .. })) => {
+        DataReply::Done(OpResult::Exported(ExportedPage { rows, next, .. })) => {
             let rows = rows.iter().map(|(key, value)| format!("{}={} ", key.escape_ascii(), value.escape_ascii()));
             format!(
                 "exported {}{}",
@@ -142,7 +142,7 @@ fn answer(reply: &DataReply) -> String {
 }
 
 fn transacted(answer: &TxnReply) -> String {
-    let value = |found: &Option<Found>| found.as_ref().map_or("nothing".into(), |found| show::bytes(&found.value));
+    let value = |found: &Option<FoundValue>| found.as_ref().map_or("nothing".into(), |found| show::bytes(&found.value));
     match answer {
         TxnReply::Evaluated(ProgramResult { results, .. }) => {
             let result = |result: &StepResult| match result {
@@ -152,7 +152,7 @@ fn transacted(answer: &TxnReply) -> String {
             show::list(results.iter().flatten().map(result))
         }
         TxnReply::Observed(seen) => {
-            let one = |ObservedKey { found, revision, last_removal, is_in_doubt, .. }: &ObservedKey| {
+            let one = |ObservedKey { found, revision, last_removal_revision: last_removal, is_in_doubt, .. }: &ObservedKey| {
                 let removed =
                     if found.is_none() { format!(" (not removed after {last_removal})") } else { String::new() };
                 format!(
@@ -174,7 +174,7 @@ fn cut(reply: &ConsistentSnapshotReply) -> String {
         ConsistentSnapshotReply::ShardViews(ranges) => {
             format!("has the pieces {}", show::list(ranges.iter().map(show::range)))
         }
-        ConsistentSnapshotReply::Page(page) | ConsistentSnapshotReply::StampedPage(page, _) => {
+        ConsistentSnapshotReply::Page(page) | ConsistentSnapshotReply::PageWithTimestamp(page, _) => {
             let row = |ConsistentSnapshotRow { key, content, writer }: &ConsistentSnapshotRow| {
                 let value = content.as_ref().map_or("nothing".into(), |(value, _)| show::bytes(value));
                 format!("{}={value}{}", key.escape_ascii(), if writer.is_some() { " (held)" } else { "" })
@@ -185,7 +185,7 @@ fn cut(reply: &ConsistentSnapshotReply) -> String {
     }
 }
 
-fn found(Found { value, version, millis_left }: &Found, detail: ReadDetail) -> String {
+fn found(FoundValue { value, version, millis_left }: &FoundValue, detail: ReadDetail) -> String {
     let value = value.escape_ascii();
     match detail {
         ReadDetail::Value => format!("read {value}"),
@@ -198,15 +198,15 @@ fn found(Found { value, version, millis_left }: &Found, detail: ReadDetail) -> S
 }
 
 fn written(
-    Written { condition_result: ConditionResult { is_done, version }, number, old, detail }: &Written,
+    Written { condition_result: ConditionResult { is_applied: is_done, version }, numeric_result: number, old_value: old, detail }: &Written,
 ) -> String {
     match detail {
-        WriteDetail::Done => "is written".into(),
+        WriteDetail::AppliedOnly => "is written".into(),
         WriteDetail::Version => {
             let now = version.map_or("is missing".into(), |version| format!("has version {version}"));
             format!("{}; the key {now}", if *is_done { "is done" } else { "changes nothing" })
         }
-        WriteDetail::Number | WriteDetail::OldValue => {
+        WriteDetail::NumericResult | WriteDetail::OldValue => {
             let old = old.as_ref().map_or("nothing".into(), |old| old.escape_ascii().to_string());
             let version = version.unwrap_or_default();
             format!("wrote version {version} in place of {old}, with the number {number}")

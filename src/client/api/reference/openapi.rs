@@ -24,7 +24,7 @@ pub(super) struct OpenApiBuilder {
     /// The schema generator for requests. Responses need their own, because a field with a default is optional in a
     /// request but always present in a response.
     requests: SchemaGenerator,
-    responses: SchemaGenerator,
+    response_schemas: SchemaGenerator,
     tags: Vec<Value>,
     paths: Value,
 }
@@ -45,7 +45,7 @@ impl OpenApiBuilder {
         settings.definitions_path = "/components/schemas".into();
         OpenApiBuilder {
             requests: settings.clone().for_deserialize().into_generator(),
-            responses: settings.for_serialize().into_generator(),
+            response_schemas: settings.for_serialize().into_generator(),
             tags: Vec::new(),
             paths: json!({}),
         }
@@ -62,13 +62,13 @@ impl OpenApiBuilder {
         let operation = &mut self.paths[path][method.to_lowercase()];
         let tag = &self.tags.last().unwrap()["name"];
         *operation = json!({ "operationId": id, "summary": summary, "tags": [tag], "security": [] });
-        Route { requests: &mut self.requests, responses: &mut self.responses, operation }
+        Route { requests: &mut self.requests, responses: &mut self.response_schemas, operation }
     }
 
     pub fn finish(mut self, text: &str) -> Value {
-        let content = json!({ "application/json": { "schema": self.responses.subschema_for::<Written>() } });
+        let content = json!({ "application/json": { "schema": self.response_schemas.subschema_for::<Written>() } });
         let errors = ERRORS.map(|(_, name, text)| (name.into(), json!({ "description": text, "content": content })));
-        let mut schemas = self.responses.take_definitions(true);
+        let mut schemas = self.response_schemas.take_definitions(true);
         for (name, schema) in self.requests.take_definitions(true) {
             let other = schemas.insert(name.clone(), schema.clone());
             assert!(other.is_none_or(|other| other == schema), "schema {name} differs between requests and responses");

@@ -25,12 +25,12 @@ struct Page<'a> {
     /// The schemas that the page links to. Each is rendered below the first route that uses it.
     linked: BTreeSet<&'a str>,
     /// The linked schemas that have not been rendered yet.
-    unwritten: Vec<&'a str>,
+    unrendered_schemas: Vec<&'a str>,
 }
 
 pub(super) fn page(api: &Value) -> String {
     let schemas = &api["components"]["schemas"];
-    let mut page = Page { schemas, text: HEAD.into(), linked: BTreeSet::new(), unwritten: Vec::new() };
+    let mut page = Page { schemas, text: HEAD.into(), linked: BTreeSet::new(), unrendered_schemas: Vec::new() };
     for tag in list(&api["tags"]).iter().filter(|tag| tag["name"] != KEYS_GROUP) {
         page.text += &format!("\n## {}\n\n{}\n", text(&tag["name"]), text(&tag["description"]));
         for (path, methods) in entries(&api["paths"]) {
@@ -62,8 +62,8 @@ impl<'a> Page<'a> {
         };
         let response_rows = own.map(response_row).collect();
         self.table(["status", "body", "meaning"], response_rows);
-        while !self.unwritten.is_empty() {
-            let name = self.unwritten.remove(0);
+        while !self.unrendered_schemas.is_empty() {
+            let name = self.unrendered_schemas.remove(0);
             self.schema(name);
         }
     }
@@ -115,7 +115,7 @@ impl<'a> Page<'a> {
     fn type_name(&mut self, schema: &'a Value) -> String {
         if let Some(name) = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()) {
             if self.linked.insert(name) {
-                self.unwritten.push(name);
+                self.unrendered_schemas.push(name);
             }
             return format!("[{name}](#{})", name.to_lowercase());
         }

@@ -42,7 +42,7 @@ pub(super) fn describe() -> Value {
     consistent_snapshots(&mut api);
     ranges(&mut api);
     cluster(&mut api);
-    commands(&mut api);
+    add_admin_command_routes(&mut api);
     settings_and_users(&mut api);
     backups(&mut api);
     node(&mut api);
@@ -59,7 +59,7 @@ fn text() -> Value {
     json!({ "type": "string" })
 }
 
-fn key() -> Value {
+fn key_schema() -> Value {
     json!({ "type": "string", "minLength": 1 })
 }
 
@@ -77,7 +77,7 @@ fn count(maximum: u64, default: u64) -> Value {
 /// Parameters and responses that the single-key routes share.
 impl Route<'_> {
     fn key_in_path(self) -> Self {
-        self.required("path", "key", key(), "greeting", "The key, percent-encoded. It may have any bytes.").optional(
+        self.required("path", "key", key_schema(), "greeting", "The key, percent-encoded. It may have any bytes.").optional(
             "header",
             "Want-Route-Hint",
             text(),
@@ -85,14 +85,14 @@ impl Route<'_> {
         )
     }
 
-    fn conditions(self) -> Self {
+    fn with_precondition_headers(self) -> Self {
         self.requires_role(Role::Client)
             .optional("header", "If-Match", text(), "The key must have one of these `ETag`s; with `*`, be there.")
             .optional("header", "If-None-Match", text(), "The key must have none of these; with `*`, be missing.")
     }
 
-    fn reads(self) -> Self {
-        self.conditions()
+    fn conditional_read_responses(self) -> Self {
+        self.with_precondition_headers()
             .responds_empty(304, "`If-None-Match` does not hold.")
             .header(304, "ETag", "The version of the value.")
             .responses::<Read>(412, "`If-Match` does not hold.")
@@ -111,7 +111,7 @@ impl Route<'_> {
     }
 
     fn writes(self) -> Self {
-        self.conditions()
+        self.with_precondition_headers()
             .idempotency_headers(
                 "A random name of this write. A copy within ten minutes gets the first answer, and changes nothing.",
             )
@@ -133,7 +133,7 @@ impl Route<'_> {
         )
     }
 
-    fn reaches_etcd_rows(self) -> Self {
+    fn with_etcd_rows_header(self) -> Self {
         self.optional(
             "header",
             "Etcd-Rows",
@@ -142,7 +142,7 @@ impl Route<'_> {
         )
     }
 
-    fn command(self, done: &str) -> Self {
+    fn as_admin_command(self, done: &str) -> Self {
         self.requires_role(Role::Admin).responses::<Outcome>(200, done).fails(&[504])
     }
 }
@@ -151,8 +151,8 @@ fn text_keys(api: &mut OpenApiBuilder) {
     api.route("POST /set", "set", "Writes a key.").takes(Pair { key: "greeting", value: "hello" }).writes_value();
     api.route("POST /delete", "delete", "Removes a key.").takes(Key { key: "farewell" }).writes();
     api.route("GET /get", "get", "Reads a key.")
-        .required("query", "key", key(), "greeting", "The key.")
-        .reads()
+        .required("query", "key", key_schema(), "greeting", "The key.")
+        .conditional_read_responses()
         .fails_with::<Read>(&[400, 403, 503])
         .responses::<Read>(200, "The value, or `found` is false.")
         .header(200, "ETag", "The version of the value, if the key is there.");
@@ -177,14 +177,14 @@ fn text_keys(api: &mut OpenApiBuilder) {
         .optional("query", "consistent", flag(), "`true` takes a cut for all pages. `false` needs none, and may show a part of a transaction, as a count does.")
         .optional("query", "cut", text(), "Shows the moment of this cut: of `POST /cuts`, or of the page before.")
         .optional("header", "Want-Ttls", text(), "For `ctl scan`: with any value, the rows have `ttl` and `stamp`.")
-        .reaches_etcd_rows()
+        .with_etcd_rows_header()
         .responses::<Scanned>(200, "A page.");
 }
 
 fn binary_keys(api: &mut OpenApiBuilder) {
     api.route("GET /kv/{key}", "getBytes", "Reads a value of any bytes.")
         .key_in_path()
-        .reads()
+        .conditional_read_responses()
         .optional("header", "Range", text(), "One range of bytes, such as `bytes=0-99`.")
         .optional("header", "If-Range", text(), "`Range` counts only if the value has this `ETag`.")
         .responds_raw(200, BYTES, "The value.")
@@ -196,7 +196,7 @@ fn binary_keys(api: &mut OpenApiBuilder) {
         .responses::<Written>(416, "The range begins behind the end of the value.");
     api.route("HEAD /kv/{key}", "head", "Reads the version, the length and the TTL of a value.")
         .key_in_path()
-        .conditions()
+        .with_precondition_headers()
         .responds_empty(200, "The key is there.")
         .reads_value()
         .responds_empty(304, "`If-None-Match` does not hold.")
@@ -244,7 +244,7 @@ fn transactions(api: &mut OpenApiBuilder) {
         .idempotency_headers(
             "A random name of this transaction. A copy within ten minutes gets its branch, and changes nothing.",
         )
-        .reaches_etcd_rows()
+        .with_etcd_rows_header()
         .takes(Transaction::parse(example.as_bytes()).unwrap())
         .responses::<Transacted>(200, "The steps of one branch are done.")
         .fails(&[504]);
@@ -263,7 +263,7 @@ fn consistent_snapshots(api: &mut OpenApiBuilder) {
 }
 
 fn ranges(api: &mut OpenApiBuilder) {
-    fn watches(route: Route<'_>) -> Route<'_> {
+    fn describe_watch_route(route: Route<'_>) -> Route<'_> {
         route
             .requires_role(Role::Client)
             .optional("header", "Last-Event-ID", text(), "A token. It wins over the parameter `token`.")
@@ -286,14 +286,14 @@ fn ranges(api: &mut OpenApiBuilder) {
         route = route.optional("query", name, text(), &format!("{meaning}."));
         route = route.optional("query", &format!("{name}-base64"), text(), &format!("{meaning}, in base64."));
     }
-    watches(route).optional("query", "list", flag(), "Sends the present keys first.").optional(
+    describe_watch_route(route).optional("query", "list", flag(), "Sends the present keys first.").optional(
         "query",
         "token",
         text(),
         "The `id` of the last event that has arrived. The watch goes on behind it.",
     );
     let route = api.route("POST /watch", "watchFrom", "Sends these changes for a token that is too long for a URL.");
-    watches(route.takes(Watch { prefix: Some("jobs/".into()), list: Some(true), ..Watch::default() }));
+    describe_watch_route(route.takes(Watch { prefix: Some("jobs/".into()), list: Some(true), ..Watch::default() }));
     api.route("POST /delete-range", "deleteRange", "Removes the keys of a prefix or a range, or all keys.")
         .details(
             "Each shard removes its keys by itself. After 504 a part may be removed, and a repetition finishes it.",
@@ -345,7 +345,7 @@ fn cluster(api: &mut OpenApiBuilder) {
         .responses::<Explained>(200, "The reasons.");
 }
 
-fn commands(api: &mut OpenApiBuilder) {
+fn add_admin_command_routes(api: &mut OpenApiBuilder) {
     api.group("Commands", "`matrixkv ctl` sends these requests, and then waits until the cluster shows their effect.");
     api.route("POST /split", "split", "Splits a shard, so that the key is the first one of a new shard.")
         .requires_role(Role::Admin)
@@ -368,7 +368,7 @@ fn commands(api: &mut OpenApiBuilder) {
         .fails(&[504]);
     api.route("POST /operators", "operate", "Moves a leader or a replica, or changes the state of a store or member.")
         .takes(Admin::Undrain { store: 1 })
-        .command("The command is decided, and its work begins.");
+        .as_admin_command("The command is decided, and its work begins.");
     api.route("GET /recovery", "previewRecovery", "Shows the result of giving up stores, and changes nothing.")
         .details("The node asks all nodes that are left, so it needs no leader of Prophet.")
         .requires_role(Role::Viewer)
@@ -411,7 +411,7 @@ fn commands(api: &mut OpenApiBuilder) {
     api.route("POST /prophet", "recoverProphet", "Recovers Prophet after the loss of its majority.")
         .details("If most members are on the lost nodes, one of the others goes on alone.")
         .takes(Lost { lost: vec!["node1".into(), "node2".into()], stores: None })
-        .command("Prophet has a leader.");
+        .as_admin_command("Prophet has a leader.");
     api.route("GET /restored", "restored", "Shows this node's part in a restore from snapshots of volumes.")
         .requires_role(Role::Viewer)
         .responses::<Restored>(200, "The restore for which the node waits, or its last one.");
@@ -429,7 +429,7 @@ fn settings_and_users(api: &mut OpenApiBuilder) {
         .responses::<Settings>(200, "The settings.");
     api.route("POST /config", "changeSetting", "Changes a setting.")
         .takes(settings::Change { key: "shard-capacity".into(), value: "32MB".into() })
-        .command("The cluster has the new value.");
+        .as_admin_command("The cluster has the new value.");
     api.route("GET /users", "users", "Lists the users.")
         .requires_role(Role::Admin)
         .responses::<Users>(200, "The users.");
@@ -458,7 +458,7 @@ fn backups(api: &mut OpenApiBuilder) {
             .optional("query", "view", text(), "The `view` in `next` of the page before; none for the first page.")
             .optional("query", "cut", text(), "A cut of `POST /cuts`. The pages of all shards then show its moment.")
             .optional("query", "bytes", count(1 << 20, 1 << 20), "About so many bytes of keys and values in the page.")
-            .reaches_etcd_rows()
+            .with_etcd_rows_header()
             .responses::<Page>(200, "A page.")
     }
     api.group("Backups", "`matrixkv ctl backup` uses these routes. The right to back up opens them too.");
@@ -508,7 +508,7 @@ fn backups(api: &mut OpenApiBuilder) {
     .responses::<Written>(404, "Some nodes run a build without this route.");
     api.route("POST /backups", "noteBackup", "Notes the time of a backup or a point, or prepares a restore.")
         .takes(BackupCommand::Done {})
-        .command("The command is done.")
+        .as_admin_command("The command is done.")
         .responses::<Written>(404, "Some nodes run a build without this route.");
 }
 

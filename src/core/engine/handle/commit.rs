@@ -55,7 +55,7 @@ impl Engine {
         };
         // Drop the batch's view here, so that the newest memtable layer can be updated in place.
         let (changes, hints) = batch.into_changes();
-        let references = self.memtable().references(hints, &changes);
+        let references = self.memtable().resolve_wal_reference_hints(hints, &changes);
         file.append(&changes, &references);
         self.memtable().add(changes);
         Ok(file.last_position().number.0)
@@ -70,7 +70,7 @@ impl Engine {
     /// them durable, see [`Self::last_durable`]. Blocks like [`Self::commit`]. After an error, all commits fail.
     pub fn sync(&self, must_sync: bool) -> Result<(), EngineError> {
         let _writing = lock(&self.0.wal_write_lock);
-        self.check()?;
+        self.check_disk_health()?;
         let unwritten = self.wal().idle_file().expect("the WAL is idle unless a commit has failed").take_unwritten();
         planted!(SkipSync, let must_sync = false);
         unwritten.write(must_sync).map_err(EngineError::disk).inspect_err(|error| self.record_fatal_error(error))?;
@@ -95,7 +95,7 @@ impl Engine {
         let memtable = self.memtable();
         wal.has_space(bytes)
             && memtable.bytes() + bytes <= wal.segment_limit()
-            && memtable.weighted_rows() + memtable.weighted_rows_of(batch.changes()) <= self.0.sizes.segment_rows
+            && memtable.weighted_rows() + memtable.weighted_rows_of(batch.changes()) <= self.0.options.segment_rows
     }
 
     /// Closes the active WAL segment before it is full, so that the next flush writes all rows in the memtable. Blocks
@@ -114,7 +114,7 @@ impl Engine {
     /// accepts no further batches.
     fn with_wal_file(&self, work: impl FnOnce(&mut WalFile) -> Result<(), EngineError>) -> Result<(), EngineError> {
         let _writing = lock(&self.0.wal_write_lock);
-        self.check()?;
+        self.check_disk_health()?;
         let mut wal = self.wal().begin_commit()?;
         let result = work(&mut wal).inspect_err(|error| self.record_fatal_error(error));
         self.wal().end_commit(result.is_ok().then_some(wal));
@@ -130,7 +130,7 @@ impl Engine {
         let (changes, hints) = batch.into_changes();
         planted!(ReuseSegment if !fits && self.must_flush(), let fits = {
             let rows = self.memtable().weighted_rows_of(&changes);
-            let fits = record::encoded_len(&changes) <= wal.segment_limit() && rows <= self.0.sizes.segment_rows;
+            let fits = record::encoded_len(&changes) <= wal.segment_limit() && rows <= self.0.options.segment_rows;
             if fits {
                 wal.switch_segment().map_err(EngineError::disk)?;
             }
@@ -139,7 +139,7 @@ impl Engine {
         if !fits {
             let is_other_free = !self.must_flush();
             let is_too_long = record::encoded_len(&changes) > wal.segment_limit();
-            if !is_other_free || is_too_long || self.memtable().weighted_rows_of(&changes) > self.0.sizes.segment_rows {
+            if !is_other_free || is_too_long || self.memtable().weighted_rows_of(&changes) > self.0.options.segment_rows {
                 probe!(Engine, !is_other_free, "a commit overtakes a flush, since both segments are full");
                 probe!(Engine, is_too_long, "a batch is longer than a segment of the journal");
                 self.checkpoint(wal, [&changes], CheckpointReason::Commit)?;
@@ -149,7 +149,7 @@ impl Engine {
             wal.switch_segment().map_err(EngineError::disk)?;
             self.memtable().freeze(wal.last_position());
         }
-        let references = self.memtable().references(hints, &changes);
+        let references = self.memtable().resolve_wal_reference_hints(hints, &changes);
         wal.append(&changes, &references);
         wal.write(must_sync).map_err(EngineError::disk)?;
         probe!(Engine, self.must_flush(), "a batch is committed beside a flush");
@@ -172,6 +172,6 @@ impl Engine {
         tree.checkpoint(layers, position, reason).inspect_err(|error| self.record_fatal_error(error))?;
         wal.reset(position).map_err(EngineError::disk).inspect_err(|error| self.record_fatal_error(error))?;
         *self.memtable() = Memtable::new(tree.tables().clone());
-        tree.release().inspect_err(|error| self.record_fatal_error(error))
+        tree.free_unreferenced_space().inspect_err(|error| self.record_fatal_error(error))
     }
 }

@@ -26,7 +26,7 @@ const FLUSH_DONE_AT_FILL: f64 = 0.7;
 /// The fill levels of the active WAL segment above which a flush is late, at the start and at the end of the flush.
 /// Local leaders then delay new writes. The remaining space is for raft entries that are already in flight, and for
 /// those from leaders on other nodes.
-const FLUSH_LATE_AT_FILL: (f64, f64) = (0.35, 0.85);
+const LATE_FLUSH_WAL_FILL_LEVELS: (f64, f64) = (0.35, 0.85);
 /// The fill levels of the active WAL segment above which a flush is overdue, at the start and at the end of the flush.
 /// This second limit is needed because leaders on other nodes do not slow down for a late flush.
 const FLUSH_OVERDUE_AT_FILL: (f64, f64) = (0.55, 0.85);
@@ -37,7 +37,7 @@ impl Engine {
     /// after it.
     fn with_tree<T>(&self, work: impl FnOnce(&mut Tree) -> Result<T, EngineError>) -> Result<T, EngineError> {
         let mut tree = self.tree();
-        self.check()?;
+        self.check_disk_health()?;
         work(&mut tree).inspect_err(|error| self.record_fatal_error(error))
     }
 
@@ -53,8 +53,8 @@ impl Engine {
             if let Some((layers, position)) = frozen.filter(|_| !tree.is_flushing()) {
                 // The WAL segment may hold more rows than usual, because its row limit was raised while the disk had
                 // more free space. Cap the rows that go to the B-tree, since each may need a new page.
-                let is_too_large = self.memtable().frozen_rows() > 2 * self.0.sizes.segment_rows;
-                tree.begin_flush(&layers, position, if is_too_large { self.0.sizes.segment_rows } else { usize::MAX });
+                let is_too_large = self.memtable().frozen_rows() > 2 * self.0.options.segment_rows;
+                tree.begin_flush(&layers, position, if is_too_large { self.0.options.segment_rows } else { usize::MAX });
             }
             // The flush that just finished may have been a background one that only merged sorted runs or collected
             // garbage. The full WAL segment then still has to be flushed.
@@ -67,7 +67,7 @@ impl Engine {
         let Some(FlushProgress { has_batches, fraction_done }) = tree.flush_step()? else { return Ok(false) };
         let Some(fraction_done) = fraction_done else {
             self.memtable().install_flushed(tree.tables().clone(), has_batches);
-            return tree.release().map(|()| false);
+            return tree.free_unreferenced_space().map(|()| false);
         };
         if has_batches {
             self.memtable().set_flush_progress(fraction_done);
@@ -77,7 +77,7 @@ impl Engine {
 
     /// Returns whether the flush in progress may pause, because it is ahead of the rate at which the active WAL segment
     /// fills.
-    pub fn is_flush_ahead(&self) -> bool {
+    pub fn is_flush_ahead_of_writes(&self) -> bool {
         let used = self.segment_fill();
         self.tree().flush_progress().is_some_and(|done| FLUSH_DONE_AT_FILL * done > used)
     }
@@ -92,7 +92,7 @@ impl Engine {
         let Some(done) = self.memtable().flush_progress() else { return FlushLag::None };
         let used = self.segment_fill();
         let is_past = |(first, last): (f64, f64)| used > first + (last - first) * done;
-        match (is_past(FLUSH_LATE_AT_FILL), is_past(FLUSH_OVERDUE_AT_FILL)) {
+        match (is_past(LATE_FLUSH_WAL_FILL_LEVELS), is_past(FLUSH_OVERDUE_AT_FILL)) {
             (_, true) => FlushLag::Overdue,
             (true, false) => FlushLag::Late,
             (false, false) => FlushLag::None,
@@ -103,7 +103,7 @@ impl Engine {
     fn segment_fill(&self) -> f64 {
         let by_bytes = self.wal().idle_file().map_or(1.0, |wal| wal.segment_fill());
         let memtable = self.memtable();
-        let sizes = &self.0.sizes;
+        let sizes = &self.0.options;
         let in_memory = memtable.bytes() as f64 / sizes.segment_bytes as f64;
         by_bytes.max(in_memory).max(memtable.weighted_rows() as f64 / sizes.segment_rows as f64)
     }
@@ -115,12 +115,12 @@ impl Engine {
         self.with_tree(|tree| {
             if tree.tables().value_log.is_none() {
                 tree.add_value_log(disk, path)?;
-                self.publish(tree);
+                self.publish_tree_to_views(tree);
             }
             while !tree.tables().has_full_layout {
                 while self.flush_step(tree)? {}
                 tree.upgrade_format()?;
-                self.publish(tree);
+                self.publish_tree_to_views(tree);
             }
             Ok(())
         })
@@ -128,7 +128,7 @@ impl Engine {
 
     /// Returns whether the index of rows with locks and TTLs still lacks rows that were written before
     /// [`Self::upgrade_format`]. Never blocks.
-    pub fn must_index(&self) -> bool {
+    pub fn is_index_incomplete(&self) -> bool {
         self.memtable().tables().index.as_ref().is_some_and(|index| !index.is_complete())
     }
 
@@ -138,7 +138,7 @@ impl Engine {
         self.with_tree(|tree| {
             if !tree.is_flushing() {
                 tree.build_index_step()?;
-                self.publish(tree);
+                self.publish_tree_to_views(tree);
             }
             Ok(())
         })
@@ -173,7 +173,7 @@ impl Engine {
         let backlog = self.memtable().backlog();
         let scrub_repairs = &self.0.scrub_repairs;
         let health = &*self.0.health;
-        let parts = EngineParts { tree: &mut tree, backlog, count_deletions, scrub_repairs, health };
+        let parts = EngineParts { tree: &mut tree, flush_backlog: backlog, count_deletions, scrub_repairs, health };
         let found =
             reclaimer.check_slack(parts, disk, path, live).inspect_err(|error| self.record_fatal_error(error))?;
         self.memtable().set_growth_factor(reclaimer.growth_factor());
@@ -183,7 +183,7 @@ impl Engine {
     /// Performs one step of `job` on this engine's file, located at `path`, and returns the updated job. Does
     /// nothing while [`Self::must_flush`] is true.
     pub fn shrink(&self, disk: &dyn Disk, path: &Path, mut job: ShrinkJob) -> Result<ShrinkJob, EngineError> {
-        self.check()?;
+        self.check_disk_health()?;
         if self.must_flush() {
             return Ok(job);
         }
@@ -198,7 +198,7 @@ impl Engine {
             }
             let backlog = self.memtable().backlog();
             job.advance(tree, (disk, path), backlog, &self.0.scrub_repairs)?;
-            self.publish(tree);
+            self.publish_tree_to_views(tree);
             Ok(())
         })?;
         job.report_to_scrub(&self.0.scrub_repairs);
@@ -207,13 +207,13 @@ impl Engine {
 
     /// Returns whether [`Self::release_space`] would free any space. Never blocks.
     pub fn can_release_space(&self) -> bool {
-        self.0.tree.try_lock().is_ok_and(|tree| tree.can_release())
+        self.0.tree.try_lock().is_ok_and(|tree| tree.can_release_space())
     }
 
     /// Frees the value log extents and the replaced redb files that only old views needed, once those views have been
     /// dropped.
     pub fn release_space(&self) -> Result<(), EngineError> {
-        self.with_tree(Tree::release)
+        self.with_tree(Tree::free_unreferenced_space)
     }
 
     /// Returns the disk space in bytes of the pages that redb has allocated. Reads all pages.
@@ -223,7 +223,7 @@ impl Engine {
 
     /// Returns the bytes of the value log that are in use, including garbage.
     pub fn value_log_bytes(&self) -> u64 {
-        self.tree().extents().bytes().0
+        self.tree().extents().total_and_live_bytes().0
     }
 
     /// Returns the free disk space in bytes that a flush of the pending rows may need, given the disk `reserve`. Never
@@ -245,7 +245,7 @@ impl Engine {
         bytes: u64,
     ) -> Result<BlockCheck, EngineError> {
         let mut tree = self.tree();
-        self.check()?;
+        self.check_disk_health()?;
         match BlockCheck::read(disk, path, offset, bytes).map_err(EngineError::disk)? {
             // A flush writes blocks long before their checksums, so the mismatch may be spurious. Finish the flush and
             // retry.
@@ -288,7 +288,7 @@ impl Engine {
         Some(self.0.scrub_repairs.space_needed()).filter(|bytes| *bytes > 0 && self.is_rewrite_due())
     }
 
-    fn repairs(&self) -> RepairView<'_> {
+    fn repair_view(&self) -> RepairView<'_> {
         RepairView::new(&self.0.health, self.memtable().tables_and_layers())
     }
 
@@ -300,7 +300,7 @@ impl Engine {
 
     /// Returns the corrupt values that have been found and not yet repaired.
     pub fn corrupt_values(&self) -> Vec<CorruptValue> {
-        self.repairs().corrupt_values()
+        self.repair_view().corrupt_values()
     }
 
     /// Returns the number of entries in [`Self::corrupt_values`].
@@ -310,13 +310,13 @@ impl Engine {
 
     /// Returns whether the corrupt value is still the current value of its key. If not, only older views need it.
     pub fn is_current(&self, corrupt: &CorruptValue) -> Result<bool, EngineError> {
-        self.repairs().is_current(corrupt)
+        self.repair_view().is_current(corrupt)
     }
 
     /// Rereads the value, and returns whether that proves it is lost on this disk. Being listed as corrupt is no proof,
     /// because a mere read error also lists a value.
     pub fn is_corruption_confirmed(&self, corrupt: &CorruptValue) -> bool {
-        self.repairs().is_corruption_confirmed(corrupt)
+        self.repair_view().is_corruption_confirmed(corrupt)
     }
 
     /// Removes a value from the list of corrupt values. A later failed read lists it again.
@@ -326,15 +326,15 @@ impl Engine {
 
     /// Returns the value of `key` with this hash, so that another store can repair its copy. An overwritten value is
     /// still found for a while, because that store may need it to apply the very command that overwrote it here.
-    pub fn find_copy(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, EngineError> {
-        self.repairs().find_copy(key, hash)
+    pub fn find_value_by_hash(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, EngineError> {
+        self.repair_view().find_copy(key, hash)
     }
 
     /// Durably rewrites the value log record of a corrupt value, and returns whether the repair succeeded. Without a
     /// `copy`, it succeeds only if the corruption is confined to the record's header and key.
     pub fn repair(&self, corrupt: &CorruptValue, copy: Option<Bytes>) -> Result<bool, EngineError> {
         let tree = self.tree();
-        self.check()?;
+        self.check_disk_health()?;
         repair::repair_value(&tree, &self.0.health, corrupt, copy)
     }
 }

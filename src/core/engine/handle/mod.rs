@@ -25,7 +25,7 @@ use std::{
 use redb::ReadableDatabase as _;
 
 use super::{
-    EngineError, EngineOptions, FORMAT_VERSION, PLAIN_FORMAT, View,
+    EngineError, EngineOptions, FORMAT_VERSION, REDB_ONLY_FORMAT_VERSION, View,
     health::DiskHealth,
     memtable::{Memtable, layers},
     numbers::BatchNumber,
@@ -72,7 +72,7 @@ struct Inner {
     health: Arc<DiskHealth>,
     scrub_repairs: ScrubRepairs,
     /// The configured sizes, with `segment_bytes` capped at the actual segment size of the WAL file.
-    sizes: EngineOptions,
+    options: EngineOptions,
     /// The number of the last batch that existed when the engine was opened.
     last_batch_at_open: BatchNumber,
     /// The number of the last batch that is durable.
@@ -125,7 +125,7 @@ impl Engine {
             .map_err(|error| error.map_message(|message| format!("{} cannot be opened: {message}", path.display())))?;
         let read = database.begin_read().map_err(EngineError::disk)?;
         let format = read_format(&read)?;
-        if !(PLAIN_FORMAT..=FORMAT_VERSION).contains(&format) {
+        if !(REDB_ONLY_FORMAT_VERSION..=FORMAT_VERSION).contains(&format) {
             return Err(EngineError::UnsupportedFormat { path: path.to_owned(), found: format });
         }
         let (mut wal, batches) = WalFile::open(disk, &wal_path(path), read_wal_position(&read)?)?;
@@ -133,7 +133,7 @@ impl Engine {
         wal.limit_segments(sizes.segment_bytes);
         let sizes = EngineOptions { segment_bytes: wal.segment_limit(), ..*sizes };
         let mut tree = Tree::open_plain(database, sizes, health.clone())?;
-        if format > PLAIN_FORMAT {
+        if format > REDB_ONLY_FORMAT_VERSION {
             tree.open_value_log(disk, path)?;
         }
         let engine = Engine(Arc::new(Inner {
@@ -143,7 +143,7 @@ impl Engine {
             wal: Mutex::new(WalState::Committing),
             health,
             scrub_repairs: ScrubRepairs::default(),
-            sizes,
+            options: sizes,
             last_batch_at_open: wal.last_position().number,
             durable_batch: Arc::default(),
             forced_checkpoints: AtomicU64::new(0),
@@ -157,7 +157,7 @@ impl Engine {
 
     /// Replays the batches `recovered` from the WAL, and makes them durable.
     fn recover(&self, wal: &mut WalFile, recovered: Vec<RecoveredSegment>) -> Result<(), EngineError> {
-        let sizes = &self.0.sizes;
+        let sizes = &self.0.options;
         if !may_resume(wal, &recovered, sizes, self.has_value_log()) {
             let tree_rows_max = if sizes.checkpoint_on_open { sizes.segment_rows } else { usize::MAX };
             self.checkpoint(
@@ -186,7 +186,7 @@ impl Engine {
     fn increment_start_count(&self) -> Result<u64, EngineError> {
         let mut tree = self.tree();
         let start = tree.increment_start_count()?;
-        self.publish(&tree);
+        self.publish_tree_to_views(&tree);
         Ok(start)
     }
 
@@ -219,7 +219,7 @@ impl Engine {
 
     /// Returns the size of a WAL segment in bytes.
     pub fn segment_bytes(&self) -> usize {
-        self.0.sizes.segment_bytes
+        self.0.options.segment_bytes
     }
 
     /// Returns how many commits since the engine was opened did not fit in the WAL, and so wrote the whole memtable to
@@ -240,7 +240,7 @@ impl Engine {
     }
 
     /// Fails with the first disk error, if there was one. After such an error, all commits fail.
-    pub fn check(&self) -> Result<(), EngineError> {
+    pub fn check_disk_health(&self) -> Result<(), EngineError> {
         self.0.health.check()
     }
 
@@ -262,7 +262,7 @@ impl Engine {
     }
 
     /// Makes new views use the current state of `tree`, which must contain the same rows as the previous state.
-    fn publish(&self, tree: &Tree) {
+    fn publish_tree_to_views(&self, tree: &Tree) {
         self.memtable().install_flushed(tree.tables().clone(), false);
     }
 }
@@ -292,7 +292,7 @@ fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(
 /// Returns whether the recovered batches may stay in the WAL and be flushed later. If not, a checkpoint writes them to
 /// redb immediately.
 fn may_resume(wal: &WalFile, recovered: &[RecoveredSegment], sizes: &EngineOptions, has_value_log: bool) -> bool {
-    let keys_per_row = layers::keys_per_row(has_value_log);
+    let keys_per_row = layers::keys_per_weighted_row(has_value_log);
     let row_fill = |recovered: &RecoveredSegment| {
         layers::weighted_rows(&recovered.rows, keys_per_row) as f64 / sizes.segment_rows as f64
     };

@@ -41,7 +41,7 @@ pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
             let (index, replaced) = rows.insert(key, value);
             let (key, value) = rows.get_index(index).expect("the row was just inserted");
             eliminated_bytes += replaced.as_ref().map_or(0, |replaced| row_bytes(key, replaced));
-            let cancels_out = value.is_none() && key.is_new;
+            let cancels_out = value.is_none() && key.is_new_row;
             planted!(ForgetRemoval if replaced.is_some(), let cancels_out = value.is_none());
             if cancels_out {
                 eliminated_bytes += row_bytes(key, &None);
@@ -57,7 +57,7 @@ pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
 pub fn clear_new_flags(layer: Layer) -> Layer {
     let clear_flag = |(mut key, value): (Key, _)| {
         planted!(AssumeRowAbsentAfterRestart, return (key, value));
-        key.is_new = false;
+        key.is_new_row = false;
         (key, value)
     };
     layer.into_iter().map(|(table, rows)| (table, rows.into_iter().map(clear_flag).collect())).collect()
@@ -84,7 +84,7 @@ pub fn bytes(layer: &Layer) -> usize {
 /// Returns how many user keys count as one row in [`weighted_rows`], before any [growth
 /// factor](crate::engine::reclaim::growth) is applied. `are_deferred` says whether a flush can keep keys in a sorted
 /// run instead of writing them to the B-tree, which requires a value log.
-pub fn keys_per_row(are_deferred: bool) -> usize {
+pub fn keys_per_weighted_row(are_deferred: bool) -> usize {
     if are_deferred { 2 } else { 1 }
 }
 

@@ -31,8 +31,8 @@ pub struct Memtable {
     bytes: usize,
     /// The factor by which the limit on user keys per WAL segment is raised for a large data file, see
     /// [`growth`](crate::engine::reclaim::growth).
-    growth_factor: usize,
-    gaps: Gaps,
+    key_limit_multiplier: usize,
+    deleted_key_ranges: Gaps,
 }
 
 /// Describes the memtable layers of a full WAL segment, which are immutable until they are flushed.
@@ -55,18 +55,18 @@ pub struct Backlog {
     /// The size in bytes of the rows in the active WAL segment.
     pub bytes: usize,
     /// Whether a full segment is also waiting to be flushed.
-    pub has_frozen: bool,
+    pub has_frozen_segment: bool,
 }
 
 impl Memtable {
     /// Creates an empty memtable on top of `tables`, which must contain all committed batches.
     pub fn new(tables: Arc<FlushedTables>) -> Memtable {
-        Memtable { tables, layers: Vec::new(), frozen: None, bytes: 0, growth_factor: 1, gaps: Gaps::default() }
+        Memtable { tables, layers: Vec::new(), frozen: None, bytes: 0, key_limit_multiplier: 1, deleted_key_ranges: Gaps::default() }
     }
 
     pub fn view(&mut self) -> View {
-        self.gaps.apply_reports(&self.tables, &self.layers);
-        View::new(self.tables.clone(), self.layers.clone(), self.gaps.clone())
+        self.deleted_key_ranges.apply_reports(&self.tables, &self.layers);
+        View::new(self.tables.clone(), self.layers.clone(), self.deleted_key_ranges.clone())
     }
 
     /// Returns the flushed tables and the layers as a consistent pair.
@@ -83,7 +83,7 @@ impl Memtable {
     pub fn add(&mut self, changes: BatchChanges) {
         let is_frozen = self.frozen.is_some_and(|frozen| frozen.layer_count == self.layers.len());
         self.bytes += layers::bytes(&changes);
-        self.gaps.on_commit(&changes);
+        self.deleted_key_ranges.on_commit(&changes);
         match self.layers.last_mut().filter(|_| !is_frozen).and_then(Arc::get_mut) {
             Some(newest) => self.bytes -= layers::merge(newest, changes),
             None => self.layers.push(Arc::new(changes)),
@@ -115,7 +115,7 @@ impl Memtable {
 
     /// Returns how much `changes` would add to [`Self::weighted_rows`].
     pub fn weighted_rows_of(&self, changes: &BatchChanges) -> usize {
-        layers::weighted_rows(changes, self.growth_factor * layers::keys_per_row(self.tables.value_log.is_some()))
+        layers::weighted_rows(changes, self.key_limit_multiplier * layers::keys_per_weighted_row(self.tables.value_log.is_some()))
     }
 
     /// Returns the weighted number of rows in the frozen layers, counted as in [`Self::weighted_rows`].
@@ -130,7 +130,7 @@ impl Memtable {
     /// with a value log, because only there can a flush that is short of disk space leave keys in a sorted run instead
     /// of writing them to the B-tree.
     pub fn set_growth_factor(&mut self, growth: usize) {
-        self.growth_factor = if self.tables.value_log.is_some() { growth } else { 1 };
+        self.key_limit_multiplier = if self.tables.value_log.is_some() { growth } else { 1 };
     }
 
     /// Returns the size in bytes of the rows in the active WAL segment. This may exceed their size in the WAL, which
@@ -141,7 +141,7 @@ impl Memtable {
 
     /// Turns `hints` into references from rows of the next batch to the raft entries that contain their values, so that
     /// the WAL stores each value only once. Only raft entries in the active WAL segment can be referenced.
-    pub fn references(&self, hints: References, changes: &BatchChanges) -> References {
+    pub fn resolve_wal_reference_hints(&self, hints: References, changes: &BatchChanges) -> References {
         let layers = self.unfrozen();
         planted!(ReferenceOtherWalSegment, let layers = &self.layers);
         references::resolve_hints(hints, changes, |key| layers::find(layers, Table::Log, key))
@@ -156,8 +156,8 @@ impl Memtable {
     }
 
     pub fn backlog(&self) -> Backlog {
-        let rows = (self.growth_factor * self.weighted_rows() + self.tables.deferred.len()) as u64;
-        Backlog { rows, bytes: self.bytes, has_frozen: self.is_frozen() }
+        let rows = (self.key_limit_multiplier * self.weighted_rows() + self.tables.deferred.len()) as u64;
+        Backlog { rows, bytes: self.bytes, has_frozen_segment: self.is_frozen() }
     }
 
     /// Returns whether there are frozen layers to flush.

@@ -21,7 +21,7 @@ use crate::{
         memtable::layers::{self, Layer},
         numbers::BatchNumber,
         tree::{
-            backend::{BLOCK_BYTES, CHECKSUM_BYTES, UnwrittenBlocks, verify_checksums},
+            backend::{BLOCK_BYTES, CHECKSUM_BYTES, UnwrittenBlockPolicy, verify_checksums},
             files::{CACHE_BYTES, wal_path},
             flushed::FlushedTables,
             format::read_format,
@@ -194,7 +194,7 @@ impl ReadOnlyBackend {
         self.changes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn block(&self, number: usize, unwritten: UnwrittenBlocks) -> io::Result<Vec<u8>> {
+    fn block(&self, number: usize, unwritten: UnwrittenBlockPolicy) -> io::Result<Vec<u8>> {
         let changes = self.changes();
         if let Some(block) = changes.written.get(&number) {
             return Ok(block.clone());
@@ -220,7 +220,7 @@ impl StorageBackend for ReadOnlyBackend {
         while !out.is_empty() {
             at += io::Write::write(
                 &mut out,
-                &self.block(at / BLOCK_BYTES, UnwrittenBlocks::Reject)?[at % BLOCK_BYTES..],
+                &self.block(at / BLOCK_BYTES, UnwrittenBlockPolicy::Reject)?[at % BLOCK_BYTES..],
             )?;
         }
         Ok(())
@@ -246,7 +246,7 @@ impl StorageBackend for ReadOnlyBackend {
             let within = at % BLOCK_BYTES;
             // Skip the read if the whole block is overwritten: a free block may be torn and fail its checksum.
             let is_whole = within == 0 && data.len() >= BLOCK_BYTES;
-            let mut block = if is_whole { vec![0; BLOCK_BYTES] } else { self.block(number, UnwrittenBlocks::Accept)? };
+            let mut block = if is_whole { vec![0; BLOCK_BYTES] } else { self.block(number, UnwrittenBlockPolicy::Accept)? };
             at += io::Read::read(&mut data, &mut block[within..])?;
             self.changes().written.insert(number, block);
         }

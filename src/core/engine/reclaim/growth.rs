@@ -11,20 +11,20 @@ use crate::{
 };
 
 /// The factor by which a flush may hold more keys increases by one for every this many bytes of the data file.
-const FILE_BYTES_PER_STEP: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
+const FILE_BYTES_PER_FLUSH_GROWTH_STEP: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
 /// The minimum number of WAL segment bytes per key. This caps the number of keys in a flush, so that their memory
 /// overhead does not greatly exceed the size of a segment.
 const KEY_BYTES_MIN: usize = 64;
 /// The free disk pages that are required per row before the row limit of a WAL segment is raised. One row of that limit
 /// stands for two keys, each of which may split a page, and two segments may be waiting for a flush. The rest is a
 /// margin for the time until free space is next checked.
-const PAGES_PER_ROW: u64 = 16;
+const FREE_PAGES_PER_ROW_MIN: u64 = 16;
 
 /// Returns the multiplier on the number of user keys that a segment may hold. `spare_bytes` is the free disk space
 /// beyond the reserve.
 pub fn factor(sizes: &EngineOptions, file_bytes: u64, spare_bytes: u64) -> usize {
-    let by_file = 1 + file_bytes / FILE_BYTES_PER_STEP.get();
-    let by_space = spare_bytes / (sizes.segment_rows as u64).saturating_mul(PAGES_PER_ROW * BLOCK_BYTES as u64);
+    let by_file = 1 + file_bytes / FILE_BYTES_PER_FLUSH_GROWTH_STEP.get();
+    let by_space = spare_bytes / (sizes.segment_rows as u64).saturating_mul(FREE_PAGES_PER_ROW_MIN * BLOCK_BYTES as u64);
     let by_memory = sizes.segment_bytes / sizes.segment_rows.saturating_mul(2 * KEY_BYTES_MIN);
     (by_file.min(by_space) as usize).min(by_memory).max(1)
 }

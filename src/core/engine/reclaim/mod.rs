@@ -32,23 +32,23 @@ use crate::{
 /// A shrink job garbage-collects the value log extents whose live fraction is at most this.
 const GC_LIVE_RATIO: f64 = 0.75;
 /// The files are shrunk again only after their reclaimable space has grown by their size divided by this number.
-const SLACK_GROWTH_DIVISOR: u64 = 16;
+const SHRINK_AGAIN_SIZE_DIVISOR: u64 = 16;
 /// A bulk deletion is assumed to be in progress if the live bytes fall by more than one part in this many between two
 /// calls of [`Reclaimer::check_slack`].
-const BULK_DELETE_DIVISOR: u64 = 256;
+const BULK_DELETE_THRESHOLD_DIVISOR: u64 = 256;
 /// The number of consecutive calls of [`Reclaimer::check_slack`] (about one per second) after which an engine counts as
 /// lightly loaded if no flush has run, and as idle if the number of unmerged rows has not changed.
-const IDLE_CHECKS: u32 = 3;
+const CHECKS_UNTIL_IDLE: u32 = 3;
 /// The number of pending deletions that justifies flushing an idle engine. Scans have to skip them until they reach the
 /// B-tree.
 const DELETIONS_FOR_FLUSH_MIN: Threshold<u64> = threshold!("flushed-removals", 1024);
 /// Skipping this many deleted rows in a scan costs about as much as flushing one row.
-const SKIPS_PER_FLUSHED_ROW: u64 = 8;
+const ROW_FLUSH_COST_IN_SKIPS: u64 = 8;
 
 /// The components of an engine that a [`Reclaimer`] inspects.
 pub struct EngineParts<'a> {
     pub tree: &'a mut Tree,
-    pub backlog: Backlog,
+    pub flush_backlog: Backlog,
     /// Counts the deletions of user keys that have not reached the B-tree yet. It is a callback because counting is
     /// expensive.
     pub count_deletions: &'a dyn Fn() -> u64,
@@ -66,19 +66,19 @@ pub struct Reclaimer {
     slack_floor: u64,
     /// The sequence number of the last flush, and how many calls of [`Self::check_slack`] have passed without a new
     /// one.
-    last_flush: (u64, u32),
+    last_flush_and_idle_checks: (u64, u32),
     /// The number of rows that had not reached the B-tree at the last call of [`Self::check_slack`], and how many calls
     /// have passed since that number changed.
-    last_backlog_rows: (u64, u32),
+    last_backlog_rows_and_age: (u64, u32),
     /// The size of the live data when the last shrink job started. The next call of [`Self::check_slack`] uses it to
     /// compute how much reclaimable space that job left behind.
-    live_at_last_shrink: Option<LiveBytes>,
+    live_bytes_at_last_shrink: Option<LiveBytes>,
     /// Whether the last shrink job postponed its rewrite of the file.
     is_rewrite_postponed: bool,
     /// The size of the live data at the last call of [`Self::check_slack`].
     last_live_bytes: LiveBytes,
     /// The factor by which the limit on user keys per flush is currently raised, see [`growth`].
-    growth_factor: usize,
+    flush_key_limit_factor: usize,
 }
 
 impl Reclaimer {
@@ -88,18 +88,18 @@ impl Reclaimer {
             slack_bytes_max,
             reserve,
             slack_floor: 0,
-            last_flush: (0, 0),
-            last_backlog_rows: (0, 0),
-            live_at_last_shrink: None,
+            last_flush_and_idle_checks: (0, 0),
+            last_backlog_rows_and_age: (0, 0),
+            live_bytes_at_last_shrink: None,
             is_rewrite_postponed: false,
             last_live_bytes: LiveBytes::default(),
-            growth_factor: 1,
+            flush_key_limit_factor: 1,
         }
     }
 
     /// Returns the factor by which the limit on user keys per flush is raised, as last computed by [`growth::factor`].
     pub(super) fn growth_factor(&self) -> usize {
-        self.growth_factor
+        self.flush_key_limit_factor
     }
 
     /// Measures the slack (reclaimable bytes), and returns it with the shrink job that is due, if any. Implements
@@ -115,7 +115,7 @@ impl Reclaimer {
         let available = disk.space(parent_dir(path)).map_or(u64::MAX, |space| space.available);
         let (slack, due) = self.decide_shrink(&mut engine, (disk, path), live, available)?;
         let spare_bytes = available.saturating_sub(self.reserve);
-        self.growth_factor = growth::factor(engine.tree.sizes(), engine.tree.file_bytes(), spare_bytes);
+        self.flush_key_limit_factor = growth::factor(engine.tree.engine_options(), engine.tree.file_bytes(), spare_bytes);
         let repair = engine.scrub_repairs.pending();
         let needed = engine.scrub_repairs.space_needed().max(self.reserve / 2);
         let has_space = available >= needed;
@@ -133,7 +133,7 @@ impl Reclaimer {
 
     fn decide_shrink(
         &mut self,
-        EngineParts { tree, backlog, count_deletions, health, .. }: &mut EngineParts,
+        EngineParts { tree, flush_backlog: backlog, count_deletions, health, .. }: &mut EngineParts,
         (disk, path): (&dyn Disk, &Path),
         live: Option<LiveBytes>,
         available: u64,
@@ -159,13 +159,13 @@ impl Reclaimer {
         }
         // Compute how much reclaimable space the last shrink job left, using the live size from when that job started.
         // Rows deleted during the job then count as newly reclaimable, and can trigger another job.
-        if let Some(earlier) = self.live_at_last_shrink.take() {
+        if let Some(earlier) = self.live_bytes_at_last_shrink.take() {
             self.slack_floor = DiskUsage::estimate(tree, disk, path, earlier, pages)?.slack;
         }
         let DiskUsage { occupied, slack } = DiskUsage::estimate(tree, disk, path, live, pages)?;
         self.slack_floor = self.slack_floor.min(slack);
-        let is_lightly_loaded = count_unchanged(&mut self.last_flush, tree.last_flush().0) >= IDLE_CHECKS;
-        let is_idle = count_unchanged(&mut self.last_backlog_rows, backlog.rows) == IDLE_CHECKS;
+        let is_lightly_loaded = count_unchanged(&mut self.last_flush_and_idle_checks, tree.last_flush().0) >= CHECKS_UNTIL_IDLE;
+        let is_idle = count_unchanged(&mut self.last_backlog_rows_and_age, backlog.rows) == CHECKS_UNTIL_IDLE;
         let shrink_job = |live_share| Some(ShrinkJob::new(live, self.slack_bytes_max, self.reserve, live_share));
         let growth = slack - self.slack_floor;
         // The disk is low on space, so shrink whenever it can help. With less than half of the disk reserve free, the
@@ -183,16 +183,16 @@ impl Reclaimer {
         }
         // Detect a bulk deletion: a rewrite during one would copy rows that are about to be deleted.
         let live_before = std::mem::replace(&mut self.last_live_bytes, live).rows;
-        let is_falling = live.rows < live_before - live_before / BULK_DELETE_DIVISOR;
+        let is_falling = live.rows < live_before - live_before / BULK_DELETE_THRESHOLD_DIVISOR;
         // Under load, shrink only if over half of the space is reclaimable, because regular flushes collect garbage at
         // a third of the cost of a shrink job.
-        if growth > self.slack_bytes_max.max(occupied / SLACK_GROWTH_DIVISOR)
+        if growth > self.slack_bytes_max.max(occupied / SHRINK_AGAIN_SIZE_DIVISOR)
             && (is_lightly_loaded || slack > occupied / 2 && !is_falling)
         {
             return Ok((slack, shrink_job(GC_LIVE_RATIO)));
         }
         let is_due = is_idle && count_deletions() >= DELETIONS_FOR_FLUSH_MIN.get()
-            || take_are_deletions_slowing_scans(health, *backlog);
+            || take_should_flush_deletions(health, *backlog);
         probe!(DiskSpace, is_due, "removed rows are flushed early, since scans pass over them");
         Ok((slack, is_due.then(ShrinkJob::flush_only)))
     }
@@ -200,7 +200,7 @@ impl Reclaimer {
     /// Records that a shrink job has finished. The next [`Self::check_slack`] measures the reclaimable space that the
     /// job left.
     pub fn on_shrink_done(&mut self, job: &ShrinkJob) {
-        self.live_at_last_shrink = job.collects_garbage().then_some(job.live);
+        self.live_bytes_at_last_shrink = job.collects_garbage().then_some(job.live);
         if job.collects_garbage() {
             self.is_rewrite_postponed = job.is_postponed();
         }
@@ -215,10 +215,10 @@ fn count_unchanged((last, count): &mut (u64, u32), value: u64) -> u32 {
 
 /// Returns whether scans have spent more time skipping deleted rows than flushing the whole backlog would take. If so,
 /// resets the count of skipped rows.
-fn take_are_deletions_slowing_scans(health: &DiskHealth, backlog: Backlog) -> bool {
-    let skipped = &health.skipped_deletions;
+fn take_should_flush_deletions(health: &DiskHealth, backlog: Backlog) -> bool {
+    let skipped = &health.deleted_rows_skipped_by_scans;
     let are_slow =
-        skipped.load(Ordering::Relaxed) > SKIPS_PER_FLUSHED_ROW * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
+        skipped.load(Ordering::Relaxed) > ROW_FLUSH_COST_IN_SKIPS * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
     if are_slow {
         skipped.store(0, Ordering::Relaxed);
     }

@@ -161,11 +161,11 @@ impl ShrinkJob {
     ) -> Result<ShrinkStep, EngineError> {
         // Relocating values may free nothing: an old view pins the collected extents, and a file system without holes
         // keeps them too. So leave enough space to flush later deletions.
-        let needed = self.reserve / 4 + (tree.sizes().segment_bytes as u64).min(self.reserve / 4);
+        let needed = self.reserve / 4 + (tree.engine_options().segment_bytes as u64).min(self.reserve / 4);
         let has_space = disk.space(parent_dir(path)).map_err(EngineError::disk)?.available >= needed;
         planted!(GcUsesLastSpace, let has_space = true);
         let awaited_flush = if tree.tables().deferred.oldest_flush.is_some_and(|oldest| oldest <= awaited) {
-            tree.begin_moving_deferred();
+            tree.begin_merging_deferred_rows();
             awaited
         } else if tree.begin_garbage_collection(self.gc_live_ratio.filter(|_| has_space), flush_at_start.next()) {
             tree.last_flush()

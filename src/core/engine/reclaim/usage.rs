@@ -51,7 +51,7 @@ impl DiskUsage {
             if tree.tables().value_log.is_some() { occupied_bytes(disk, &value_log::value_log_path(path))? } else { 0 };
         // Garbage collection skips extents that are almost fully live, so their garbage does not count as reclaimable.
         let live_long =
-            tree.extents().bytes().0.min((live_value_log_bytes(tree, live) as f64 / LOW_SPACE_GC_LIVE_RATIO) as u64);
+            tree.extents().total_and_live_bytes().0.min((live_value_log_bytes(tree, live) as f64 / LOW_SPACE_GC_LIVE_RATIO) as u64);
         let old_files = tree.bytes_of_old_files();
         let slack = pages.saturating_sub(live_pages) + long.saturating_sub(live_long) + old_files;
         Ok(DiskUsage { occupied: pages + long + old_files, slack })
@@ -61,8 +61,8 @@ impl DiskUsage {
 /// Estimates the live bytes in the value log. An extent counts only the values that the B-tree points to, so the values
 /// of rows that still wait in sorted runs are added separately.
 fn live_value_log_bytes(tree: &Tree, live: LiveBytes) -> u64 {
-    let (all, counted) = tree.extents().bytes();
-    all.min(counted + tree.bytes_pinned_by_deferred()).min(live.rows)
+    let (all, counted) = tree.extents().total_and_live_bytes();
+    all.min(counted + tree.bytes_pinned_by_deferred_rows()).min(live.rows)
 }
 
 /// Estimates the size in bytes of the live rows in the redb file.
@@ -75,7 +75,7 @@ pub fn live_tree_bytes(tree: &Tree, live: LiveBytes) -> Result<u64, EngineError>
 /// Updates the tree's estimate of file bytes per row byte, given that the flushed live rows fit in `pages` bytes of the
 /// redb file.
 pub fn calibrate_size_ratio(tree: &mut Tree, backlog: Backlog, live: LiveBytes, pages: u64) -> Result<(), EngineError> {
-    let frozen = if backlog.has_frozen { tree.sizes().segment_bytes } else { 0 };
+    let frozen = if backlog.has_frozen_segment { tree.engine_options().segment_bytes } else { 0 };
     let unflushed = tree.tables().deferred.bytes() + frozen + backlog.bytes;
     let flushed = live_tree_bytes(tree, live)?.saturating_sub(unflushed as u64);
     tree.record_size_ratio(pages as f64 / flushed.max(1) as f64);
@@ -88,5 +88,5 @@ pub fn space_needed_for_flush(backlog: Backlog, reserve: u64) -> u64 {
     planted!(OverestimateFlushSpace, return reserve / 4);
     let pages = (backlog.rows + FLUSH_PAGES_MIN) * BLOCK_BYTES as u64;
     let rows = FILE_TO_ROW_BYTES_RATIO * backlog.bytes as u64;
-    if backlog.has_frozen { reserve / 4 } else { (pages + rows).min(reserve / 4) }
+    if backlog.has_frozen_segment { reserve / 4 } else { (pages + rows).min(reserve / 4) }
 }

@@ -8,7 +8,7 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _};
 
 use crate::{
     engine::{
-        EngineError, PLAIN_FORMAT, View,
+        EngineError, REDB_ONLY_FORMAT_VERSION, View,
         health::DiskHealth,
         tree::{
             deferred::{DeferredRow, Run},
@@ -51,7 +51,7 @@ impl Salvage {
         let mut deferred = Arc::default();
         let mut long_values = None;
         let mut outdated = None;
-        if read_format(&read)? > PLAIN_FORMAT {
+        if read_format(&read)? > REDB_ONLY_FORMAT_VERSION {
             let mut before = RunChunks::new();
             let mut after = RunChunks::new();
             let has_gap = read_run_chunks(&open(Arc::default())?, false, &mut before).is_err();

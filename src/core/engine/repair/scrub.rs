@@ -16,7 +16,7 @@ use std::{
 use redb::StorageBackend as _;
 
 use crate::{
-    engine::tree::backend::{BLOCK_BYTES, Backend, UnwrittenBlocks},
+    engine::tree::backend::{BLOCK_BYTES, Backend, UnwrittenBlockPolicy},
     env::Disk,
     log,
     probe::probe,
@@ -40,7 +40,7 @@ impl BlockCheck {
         let remaining = file.len()?.saturating_sub(offset);
         let mut blocks = vec![0; remaining.min(bytes.next_multiple_of(BLOCK_BYTES as u64)) as usize];
         let next_offset = (remaining > blocks.len() as u64).then_some(offset + blocks.len() as u64);
-        let read = file.read_blocks(offset as usize / BLOCK_BYTES, &mut blocks, UnwrittenBlocks::Accept);
+        let read = file.read_blocks(offset as usize / BLOCK_BYTES, &mut blocks, UnwrittenBlockPolicy::Accept);
         let fault = read.and_then(|()| if next_offset.is_none() { file.check_length() } else { Ok(()) }).err();
         Ok(BlockCheck { next_offset, fault })
     }

@@ -36,7 +36,7 @@ pub struct ValueId {
 pub struct ValueSearch {
     wanted: BTreeMap<Bytes, BTreeSet<ValueId>>,
     key_lengths: BTreeSet<usize>,
-    header_of: fn(&[u8]) -> &[u8],
+    extract_row_header: fn(&[u8]) -> &[u8],
 }
 
 impl ValueSearch {
@@ -46,7 +46,7 @@ impl ValueSearch {
         for id in ids {
             wanted.entry(id.key.clone()).or_default().insert(id);
         }
-        ValueSearch { key_lengths: wanted.keys().map(Bytes::len).collect(), wanted, header_of }
+        ValueSearch { key_lengths: wanted.keys().map(Bytes::len).collect(), wanted, extract_row_header: header_of }
     }
 
     /// Returns the wanted values whose records start within the byte range `range`. Each comes with the file range of
@@ -69,7 +69,7 @@ impl ValueSearch {
             let Some(ids) = wanted.filter(|_| value.end <= length) else { continue };
             let row = read(file, value.clone())?;
             for id in ids {
-                let stored_header_bytes = if id.header.is_empty() { 0 } else { (self.header_of)(&row).len() };
+                let stored_header_bytes = if id.header.is_empty() { 0 } else { (self.extract_row_header)(&row).len() };
                 if row_hash(&id.key, &[&id.header[..], &row[stored_header_bytes..]].concat()) == id.hash {
                     found.push((id.clone(), value.start + stored_header_bytes as u64..value.end));
                 }

@@ -45,7 +45,7 @@ impl Tree {
             }
         }
         let Some(index) = &self.tables.index else { return Ok(()) };
-        let flagged = keys(self.tables.btree_table(Table::Data).cursor(&[], &[]), index::is_stored_flagged)?;
+        let flagged = keys(self.tables.btree_table(Table::Data).cursor(&[], &[]), index::stored_row_needs_indexing)?;
         let listed = keys(index.keys().cursor(&[], &[]), |_| true)?;
         assert!(listed.is_subset(&flagged), "the index has a row without a flag");
         assert!(listed == flagged || !index.is_complete(), "the index lacks a flagged row");

@@ -41,7 +41,7 @@ use crate::{
         health::DiskHealth,
         tree::{
             cold_pages::{self, OnMiss},
-            wide_reads::WideReads,
+            wide_reads::RecentScanReads,
         },
     },
     env::{File, ReadFault},
@@ -79,7 +79,7 @@ pub struct Backend {
     /// Checksums that are not yet written, by file offset. redb writes its pages one at a time and in no particular
     /// order, so buffering lets adjacent checksums share one write.
     buffered_checksums: Mutex<BTreeMap<usize, [u8; CHECKSUM_BYTES]>>,
-    wide_reads: Mutex<WideReads>,
+    wide_reads: Mutex<RecentScanReads>,
 }
 
 /// Returns whether a non-empty file lacks the magic number of this layout, as files from before format 10 do.
@@ -145,19 +145,19 @@ fn checksums(first: usize, blocks: &[u8]) -> Vec<u8> {
 
 /// Whether a read accepts blocks that were never written, or reports them as corrupt.
 #[derive(Clone, Copy, PartialEq)]
-pub enum UnwrittenBlocks {
+pub enum UnwrittenBlockPolicy {
     Accept,
     Reject,
 }
 
 /// Verifies `blocks` against their checksums in `sums`. `first` is the number of the first block.
-pub fn verify_checksums(first: usize, blocks: &[u8], sums: &[u8], unwritten: UnwrittenBlocks) -> io::Result<()> {
+pub fn verify_checksums(first: usize, blocks: &[u8], sums: &[u8], unwritten: UnwrittenBlockPolicy) -> io::Result<()> {
     let (sums, _) = sums.as_chunks::<CHECKSUM_BYTES>();
     for (nth, (bytes, found)) in blocks.as_chunks::<BLOCK_BYTES>().0.iter().zip(sums).enumerate() {
         let block = first + nth;
         let found = u64::from_le_bytes(*found);
         let is_fresh = found == 0 && bytes.iter().all(|byte| *byte == 0);
-        if is_fresh && unwritten == UnwrittenBlocks::Reject {
+        if is_fresh && unwritten == UnwrittenBlockPolicy::Reject {
             return Err(crate::env::ZeroedBlock(format!("block {block} of the file has only zeros")).into());
         }
         if !is_fresh && found != checksum(block, bytes) {
@@ -206,7 +206,7 @@ impl Backend {
         let blocks = self.block_count()?;
         let mut header = [0; BLOCK_BYTES];
         if blocks > 0 {
-            self.read_blocks(0, &mut header, UnwrittenBlocks::Reject)?;
+            self.read_blocks(0, &mut header, UnwrittenBlockPolicy::Reject)?;
         }
         let numbers = header[REGION_LAYOUT_OFFSET..].as_chunks().0;
         let [header_pages, data_pages, full_regions, last_region_pages] =
@@ -221,7 +221,7 @@ impl Backend {
     }
 
     /// Reads whole blocks starting at block number `first`, and verifies their checksums.
-    pub fn read_blocks(&self, first: usize, out: &mut [u8], unwritten: UnwrittenBlocks) -> io::Result<()> {
+    pub fn read_blocks(&self, first: usize, out: &mut [u8], unwritten: UnwrittenBlockPolicy) -> io::Result<()> {
         for run in contiguous_ranges(first..first + out.len() / BLOCK_BYTES) {
             let part = &mut out[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
             let (BlockOffsets { checksum, block }, mut sums) =
@@ -248,7 +248,7 @@ impl Backend {
     /// neighbouring blocks.
     #[cold]
     fn widen_read(&self, (offset, bytes): (u64, usize)) -> (u64, usize) {
-        if OnMiss::current() != OnMiss::ReadWide {
+        if OnMiss::current() != OnMiss::ReadWithNeighbours {
             return (offset, bytes);
         }
         let read = self.wide_reads.lock().unwrap_or_else(PoisonError::into_inner).widen(offset..offset + bytes as u64);
@@ -293,7 +293,7 @@ impl Backend {
         &self,
         offset: u64,
         length: usize,
-        unwritten: UnwrittenBlocks,
+        unwritten: UnwrittenBlockPolicy,
         work: impl FnOnce(usize, &mut [u8], Range<usize>) -> io::Result<()>,
     ) -> io::Result<()> {
         let first = offset as usize / BLOCK_BYTES;
@@ -332,7 +332,7 @@ impl StorageBackend for Backend {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         if is_aligned(offset, out.len()) {
-            let read = self.read_blocks(offset as usize / BLOCK_BYTES, out, UnwrittenBlocks::Reject);
+            let read = self.read_blocks(offset as usize / BLOCK_BYTES, out, UnwrittenBlockPolicy::Reject);
             // Do not report a fault during read-ahead: redb refuses all reads after an error, and this page may never
             // be needed.
             if read
@@ -343,7 +343,7 @@ impl StorageBackend for Backend {
             }
             return self.record_error(read);
         }
-        self.record_error(self.with_covering_blocks(offset, out.len(), UnwrittenBlocks::Reject, |_, blocks, bytes| {
+        self.record_error(self.with_covering_blocks(offset, out.len(), UnwrittenBlockPolicy::Reject, |_, blocks, bytes| {
             out.copy_from_slice(&blocks[bytes]);
             Ok(())
         }))
@@ -365,7 +365,7 @@ impl StorageBackend for Backend {
         // A partial block, such as the header, must be read before it is written. That read must block even on a
         // non-blocking thread: redb's readers also write out buffered pages, under a mutex that unwinding would poison.
         let write = || {
-            self.with_covering_blocks(offset, data.len(), UnwrittenBlocks::Accept, |first, blocks, bytes| {
+            self.with_covering_blocks(offset, data.len(), UnwrittenBlockPolicy::Accept, |first, blocks, bytes| {
                 blocks[bytes].copy_from_slice(data);
                 self.write_blocks(first, blocks)
             })
@@ -442,7 +442,7 @@ mod tests {
         // Flip a bit in the third block, and then one in the checksum of a block that was never written.
         for (at, block) in [(block_offsets(2).block + 100, 2), (block_offsets(3).checksum + 1, 3)] {
             edit_file(&backend, |file| file[at] ^= 4);
-            let error = backend.read_blocks(block, &mut [0; BLOCK_BYTES], UnwrittenBlocks::Accept).unwrap_err();
+            let error = backend.read_blocks(block, &mut [0; BLOCK_BYTES], UnwrittenBlockPolicy::Accept).unwrap_err();
             assert!(error.to_string().contains(&format!("block {block} of the file")), "{error}");
         }
         backend.read(0, &mut vec![0; 2 * BLOCK_BYTES]).unwrap();
@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     fn partial_write_blocks_even_inside_a_non_blocking_read() {
-        for on_miss in [OnMiss::Unwind, OnMiss::ReadAhead] {
+        for on_miss in [OnMiss::AbortRead, OnMiss::ReadAhead] {
             let backend = backend(2);
             let mut header = [0; 320];
             assert!(on_miss.run(|| backend.write(0, &[7; 320]).unwrap()).is_some(), "the write must not unwind");
@@ -480,7 +480,7 @@ mod tests {
             [4, 1, 2].into_iter().for_each(|block| backend.write_blocks(block, &[7; BLOCK_BYTES]).unwrap());
             if is_synced { backend.sync_data() } else { backend.write(0, &[1; BLOCK_BYTES]) }.unwrap();
             let mut read = vec![0; 5 * BLOCK_BYTES];
-            Backend::new(backend.file, Arc::default()).read_blocks(1, &mut read, UnwrittenBlocks::Accept).unwrap();
+            Backend::new(backend.file, Arc::default()).read_blocks(1, &mut read, UnwrittenBlockPolicy::Accept).unwrap();
             assert_eq!(Vec::from_iter(read.into_iter().step_by(BLOCK_BYTES)), [7, 7, 0, 7, 0]);
         }
     }
@@ -499,7 +499,7 @@ mod tests {
             for kept_blocks in [count - 1, count / 2].into_iter().filter(|kept_blocks| *kept_blocks > 0) {
                 backend.set_len((kept_blocks * BLOCK_BYTES) as u64).unwrap();
                 backend.set_len((count * BLOCK_BYTES) as u64).unwrap();
-                backend.read_blocks(0, &mut read, UnwrittenBlocks::Accept).unwrap();
+                backend.read_blocks(0, &mut read, UnwrittenBlockPolicy::Accept).unwrap();
                 let (kept, regrown) = read.split_at(kept_blocks * BLOCK_BYTES);
                 assert!(
                     kept == &data[..kept.len()] && regrown.iter().all(|byte| *byte == 0),

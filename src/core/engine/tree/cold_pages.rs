@@ -47,7 +47,7 @@ thread_local! {
     static ON_MISS: Cell<OnMiss> = const { Cell::new(OnMiss::Wait) };
     /// Whether a lookup through [`PageLoader`] records the nearest greater (ascending) or the nearest smaller
     /// (descending) key in [`NEAREST_KEY`].
-    static BOUND_DIRECTION: Cell<Order> = const { Cell::new(Order::Ascending) };
+    static NEAREST_KEY_DIRECTION: Cell<Order> = const { Cell::new(Order::Ascending) };
     /// Of the stored keys that the last B-tree lookup compared its key with, the nearest one in the direction
     /// [`BOUND_DIRECTION`]. An equal key counts as greater.
     static NEAREST_KEY: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
@@ -59,11 +59,11 @@ pub enum OnMiss {
     /// Block until the page has been read.
     Wait,
     /// Abort the read by unwinding out of redb.
-    Unwind,
+    AbortRead,
     /// Start reading the page in the background, and unwind out of redb.
     ReadAhead,
     /// Start a background read that may include the page's [neighbours](super::wide_reads), and unwind out of redb.
-    ReadWide,
+    ReadWithNeighbours,
 }
 
 /// The payload with which the backend unwinds out of redb at an uncached page.
@@ -75,7 +75,7 @@ impl OnMiss {
     }
 
     pub fn reads_ahead(self) -> bool {
-        matches!(self, OnMiss::ReadAhead | OnMiss::ReadWide)
+        matches!(self, OnMiss::ReadAhead | OnMiss::ReadWithNeighbours)
     }
 
     /// Runs `read`, which uses a read transaction, with this policy. Returns `None` if it was aborted at an uncached
@@ -100,9 +100,9 @@ pub fn unwind_out_of_redb() -> ! {
 
 /// A key type that redb treats as `&[u8]`, but whose comparisons record the nearest stored key in [`NEAREST_KEY`].
 #[derive(Debug)]
-struct RecordingKey;
+struct ComparisonRecordingKey;
 
-impl redb::Value for RecordingKey {
+impl redb::Value for ComparisonRecordingKey {
     type SelfType<'a> = &'a [u8];
     type AsBytes<'a> = &'a [u8];
 
@@ -129,12 +129,12 @@ impl redb::Value for RecordingKey {
     }
 }
 
-impl redb::Key for RecordingKey {
+impl redb::Key for ComparisonRecordingKey {
     fn compare(wanted: &[u8], stored: &[u8]) -> Ordering {
         let order = wanted.cmp(stored);
         // A B-tree search only narrows its range, so the last key that it compares in the wanted direction is the
         // nearest.
-        if order.is_le() == (BOUND_DIRECTION.get() == Order::Ascending) {
+        if order.is_le() == (NEAREST_KEY_DIRECTION.get() == Order::Ascending) {
             NEAREST_KEY.with_borrow_mut(|bound| stored.clone_into(bound.get_or_insert_default()));
         }
         order
@@ -142,14 +142,14 @@ impl redb::Key for RecordingKey {
 }
 
 /// A redb table opened only to load its pages into the caches.
-pub struct PageLoader(ReadOnlyTable<RecordingKey, &'static [u8]>);
+pub struct PageLoader(ReadOnlyTable<ComparisonRecordingKey, &'static [u8]>);
 
 /// The result of a non-blocking lookup.
-struct Lookup {
+struct CacheLookupResult {
     is_cold: bool,
     /// The boundary of the page that the lookup reached. In ascending order, keys up to this one lead to the same page;
     /// in descending order, keys above it do. `None` if all remaining keys do.
-    bound: Option<Vec<u8>>,
+    page_boundary_key: Option<Vec<u8>>,
 }
 
 impl PageLoader {
@@ -161,29 +161,29 @@ impl PageLoader {
     }
 
     /// Looks up `key` without blocking, and starts a background read of the first uncached page on its path.
-    fn look_up(&self, key: &[u8], order: Order, on_miss: OnMiss) -> Result<Lookup, EngineError> {
-        BOUND_DIRECTION.set(order);
+    fn look_up(&self, key: &[u8], order: Order, on_miss: OnMiss) -> Result<CacheLookupResult, EngineError> {
+        NEAREST_KEY_DIRECTION.set(order);
         let found = on_miss.run(|| self.0.get(key).map(drop));
         let bound = NEAREST_KEY.take();
-        Ok(Lookup { is_cold: found.transpose().map_err(EngineError::disk)?.is_none(), bound })
+        Ok(CacheLookupResult { is_cold: found.transpose().map_err(EngineError::disk)?.is_none(), page_boundary_key: bound })
     }
 
     /// Starts background reads of about the first `leaves` leaves that a scan of `range` needs.
     pub fn read_ahead(&self, range: &KeyRange, order: Order, leaves: usize) -> Result<(), EngineError> {
-        let on_miss = if leaves >= WIDE_READ_LEAVES_MIN { OnMiss::ReadWide } else { OnMiss::ReadAhead };
+        let on_miss = if leaves >= WIDE_READ_LEAVES_MIN { OnMiss::ReadWithNeighbours } else { OnMiss::ReadAhead };
         let mut key = order.start_position(range).to_vec();
         let mut lookups_left = leaves * LOOKUPS_PER_LEAF;
         let mut cached = 0;
         // A descending scan from an unbounded end has no key to look up. It blocks on its first leaf, and reads ahead
         // from there.
         while lookups_left > 0 && (order == Order::Ascending || !key.is_empty()) {
-            let Lookup { is_cold, bound: Some(bound) } = self.look_up(&key, order, on_miss)? else { break };
+            let CacheLookupResult { is_cold, page_boundary_key: Some(bound) } = self.look_up(&key, order, on_miss)? else { break };
             probe!(Engine, is_cold && key != order.start_position(range), "a scan has several leaves under way");
             lookups_left = lookups_left.saturating_sub(if is_cold { LOOKUPS_PER_LEAF } else { 1 });
             cached = if is_cold { 0 } else { cached + 1 };
             // Stop if an earlier multi-page read has already loaded the next leaves, because stepping through cached
             // leaves costs one lookup per row.
-            if on_miss == OnMiss::ReadWide && cached > CACHED_LEAVES_MAX * LOOKUPS_PER_LEAF {
+            if on_miss == OnMiss::ReadWithNeighbours && cached > CACHED_LEAVES_MAX * LOOKUPS_PER_LEAF {
                 break;
             }
             key = bound;
@@ -206,7 +206,7 @@ impl PageLoader {
             while let [key, others @ ..] = rest
                 && pages < CONCURRENT_PAGE_READS
             {
-                let Lookup { is_cold, bound } = self.look_up(key, Order::Ascending, OnMiss::ReadAhead)?;
+                let CacheLookupResult { is_cold, page_boundary_key: bound } = self.look_up(key, Order::Ascending, OnMiss::ReadAhead)?;
                 let same_page = 1 + others.partition_point(|key| bound.as_ref().is_none_or(|bound| **key <= **bound));
                 if is_cold {
                     cold.extend(&rest[..same_page]);

@@ -32,7 +32,7 @@ pub type Span = (Key, Key);
 const DELETED_LENGTH: u32 = u32::MAX;
 /// The interval in rows between fence keys, which form a sparse index over the rows in the sorted runs. A search starts
 /// with the fence keys, which are few enough to stay in the CPU cache.
-const FENCE_ROWS: Threshold<usize> = threshold!("fence-rows", 32);
+const ROWS_PER_INDEX_KEY: Threshold<usize> = threshold!("fence-rows", 32);
 
 /// A row that has been flushed to a sorted run, but not yet merged into the B-tree.
 #[derive(Clone, Copy, PartialEq)]
@@ -68,7 +68,7 @@ pub struct Run {
     flush: FlushNumber,
     bytes: Vec<u8>,
     /// The offset of every [`FENCE_ROWS`]-th row, for binary search.
-    fences: Vec<u32>,
+    sampled_row_offsets: Vec<u32>,
 }
 
 impl Run {
@@ -86,8 +86,8 @@ impl Run {
 
     fn from_bytes(flush: FlushNumber, mut bytes: Vec<u8>) -> Run {
         bytes.shrink_to_fit();
-        let run = Run { flush, bytes, fences: Vec::new() };
-        Run { fences: run.rows().step_by(FENCE_ROWS.get()).map(|(offset, _)| offset).collect(), ..run }
+        let run = Run { flush, bytes, sampled_row_offsets: Vec::new() };
+        Run { sampled_row_offsets: run.rows().step_by(ROWS_PER_INDEX_KEY.get()).map(|(offset, _)| offset).collect(), ..run }
     }
 
     /// Decodes a run from the output of [`Self::encoded`]. Returns `None` if the bytes end in the middle of a row.
@@ -113,7 +113,7 @@ impl Run {
     /// Returns the keys of the run that are at least `first`, in ascending order.
     fn keys_from<'a>(&'a self, first: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         let is_before = |offset: &u32| self.rows_at(*offset).next().is_some_and(|(_, row)| row.key < first);
-        let offset = self.fences[..self.fences.partition_point(is_before)].last().copied().unwrap_or(0);
+        let offset = self.sampled_row_offsets[..self.sampled_row_offsets.partition_point(is_before)].last().copied().unwrap_or(0);
         self.rows_at(offset).map(|(_, row)| row.key).skip_while(move |key| *key < first)
     }
 }
@@ -142,23 +142,23 @@ pub struct DeferredRows {
     /// also contain rows that have since been merged or overwritten.
     runs: Vec<Arc<Run>>,
     /// The number of the first run in `runs`. Runs are numbered consecutively, starting from zero at each startup.
-    first_run: u32,
+    first_run_number: u32,
     slots: Vec<Slot>,
     /// A sparse index for binary search: the key of every [`FENCE_ROWS`]-th entry of `slots`.
-    fences: Vec<Key>,
+    sparse_index_keys: Vec<Key>,
     /// The total encoded size in bytes of the rows in `slots`.
     bytes: usize,
     /// The flush that wrote the oldest row that is not yet merged into the B-tree, or `None` if all are merged.
     pub oldest_flush: Option<FlushNumber>,
     /// The flush that started the current sweep over the key space. A sweep merges all rows that were in the sorted
     /// runs when it began into the B-tree.
-    pub round_start: FlushNumber,
+    pub sweep_start_flush: FlushNumber,
 }
 
 /// The adjacent rows that one flush merges from the sorted runs into the B-tree.
 pub struct Slice {
     pub rows: Vec<(Key, Option<Bytes>)>,
-    pub spans: Vec<Span>,
+    pub RowsToMerge: Vec<Span>,
 }
 
 impl DeferredRows {
@@ -167,7 +167,7 @@ impl DeferredRows {
     /// each with the flush that did so.
     pub fn from_runs(runs: Vec<Run>, slices: &[(FlushNumber, Span)], round_start: FlushNumber) -> DeferredRows {
         let mut all =
-            DeferredRows { runs: runs.into_iter().map(Arc::new).collect(), round_start, ..DeferredRows::default() };
+            DeferredRows { runs: runs.into_iter().map(Arc::new).collect(), sweep_start_flush: round_start, ..DeferredRows::default() };
         let mut slots = Vec::new();
         for (number, run) in (0..).zip(&all.runs) {
             slots.extend(run.rows().map(|(offset, row)| Slot::new(number, offset, row.key)));
@@ -192,10 +192,10 @@ impl DeferredRows {
     /// Installs `slots` as the locations of the unmerged rows, and drops the oldest runs to which no slot points.
     fn with_slots(mut self, mut slots: Vec<Slot>) -> DeferredRows {
         slots.shrink_to_fit();
-        self.fences = slots.iter().step_by(FENCE_ROWS.get()).map(|slot| Key::new(self.row_at(*slot).key)).collect();
-        let first_run = slots.iter().map(|slot| slot.run).min().unwrap_or(self.first_run + self.runs.len() as u32);
-        self.runs.drain(..(first_run - self.first_run) as usize);
-        DeferredRows { oldest_flush: self.runs.first().map(|run| run.flush), first_run, slots, ..self }
+        self.sparse_index_keys = slots.iter().step_by(ROWS_PER_INDEX_KEY.get()).map(|slot| Key::new(self.row_at(*slot).key)).collect();
+        let first_run = slots.iter().map(|slot| slot.run).min().unwrap_or(self.first_run_number + self.runs.len() as u32);
+        self.runs.drain(..(first_run - self.first_run_number) as usize);
+        DeferredRows { oldest_flush: self.runs.first().map(|run| run.flush), first_run_number: first_run, slots, ..self }
     }
 
     pub fn len(&self) -> usize {
@@ -226,8 +226,8 @@ impl DeferredRows {
 
     /// Returns the memory in bytes of the index over the sorted runs (`slots` and `fences`). Each flush rebuilds this
     /// index, so an old view keeps its own copy, whereas it shares the runs.
-    pub fn bytes_of_slots(&self) -> usize {
-        size_of_val(&self.slots[..]) + size_of_val(&self.fences[..])
+    pub fn index_bytes(&self) -> usize {
+        size_of_val(&self.slots[..]) + size_of_val(&self.sparse_index_keys[..])
     }
 
     pub fn row(&self, nth: usize) -> DeferredRow<'_> {
@@ -240,7 +240,7 @@ impl DeferredRows {
     }
 
     fn run_of(&self, slot: Slot) -> &Run {
-        &self.runs[(slot.run - self.first_run) as usize]
+        &self.runs[(slot.run - self.first_run_number) as usize]
     }
 
     fn row_at(&self, slot: Slot) -> DeferredRow<'_> {
@@ -249,14 +249,14 @@ impl DeferredRows {
     }
 
     /// Returns the range of indices in `slots` in which `key` would be found, according to the sparse index `fences`.
-    fn fence_range(&self, key: &Key) -> Range<usize> {
-        let from = self.fences.partition_point(|fence| fence <= key).saturating_sub(1) * FENCE_ROWS.get();
-        from..self.len().min(from + FENCE_ROWS.get())
+    fn candidate_slot_range(&self, key: &Key) -> Range<usize> {
+        let from = self.sparse_index_keys.partition_point(|fence| fence <= key).saturating_sub(1) * ROWS_PER_INDEX_KEY.get();
+        from..self.len().min(from + ROWS_PER_INDEX_KEY.get())
     }
 
     /// Returns the number of deferred rows whose keys are less than `key`.
     fn rank(&self, key: &[u8]) -> usize {
-        let near = self.fence_range(&Key::new(key));
+        let near = self.candidate_slot_range(&Key::new(key));
         near.start + self.slots[near].partition_point(|slot| self.row_at(*slot).key < key)
     }
 
@@ -267,7 +267,7 @@ impl DeferredRows {
 
     pub fn find(&self, key: &Key) -> Option<DeferredRow<'_>> {
         let hash = xxh3_64(key) as u8;
-        let candidates = self.slots[self.fence_range(key)].iter().filter(|slot| slot.hash == hash);
+        let candidates = self.slots[self.candidate_slot_range(key)].iter().filter(|slot| slot.hash == hash);
         candidates.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
     }
 
@@ -281,12 +281,12 @@ impl DeferredRows {
         (rows_min, rows_max): (usize, usize),
     ) -> (DeferredRows, Slice) {
         let flush = run.flush;
-        let number = self.first_run + self.runs.len() as u32;
+        let number = self.first_run_number + self.runs.len() as u32;
         let mut all = Vec::with_capacity(self.len() + run.rows().count());
         let mut bytes = self.bytes;
         let mut old = 0;
         for (offset, row) in run.rows() {
-            let rank = old + self.count_before(old, row.key);
+            let rank = old + self.count_rows_before_key(old, row.key);
             all.extend(&self.slots[old..rank]);
             let replaced = self.slots.get(rank).map(|slot| self.row_at(*slot)).filter(|old| old.key == row.key);
             old = rank + usize::from(replaced.is_some());
@@ -295,22 +295,22 @@ impl DeferredRows {
         }
         all.extend(&self.slots[old..]);
         let mut remaining =
-            DeferredRows { runs: self.runs.clone(), first_run: self.first_run, bytes, ..DeferredRows::default() };
+            DeferredRows { runs: self.runs.clone(), first_run_number: self.first_run_number, bytes, ..DeferredRows::default() };
         remaining.runs.push(run);
 
         let count = ((all.len() as f64 * share).ceil() as usize).max(rows_min).min(rows_max).min(all.len());
         let first_later =
-            remaining.first_run + remaining.runs.partition_point(|run| run.flush <= self.round_start) as u32;
+            remaining.first_run_number + remaining.runs.partition_point(|run| run.flush <= self.sweep_start_flush) as u32;
         let next = all.iter().position(|slot| slot.run < first_later);
         let first = next.unwrap_or(0);
         let end = all.len().min(first + count);
         let wrapped = (first + count).saturating_sub(all.len());
-        remaining.round_start = if next.is_some() && end < all.len() { self.round_start } else { flush };
+        remaining.sweep_start_flush = if next.is_some() && end < all.len() { self.sweep_start_flush } else { flush };
 
-        let mut slice = Slice { rows: Vec::with_capacity(count), spans: Vec::new() };
+        let mut slice = Slice { rows: Vec::with_capacity(count), RowsToMerge: Vec::new() };
         for part in [&all[..wrapped], &all[first..end]] {
             let key = |slot: &Slot| Key::new(remaining.row_at(*slot).key);
-            slice.spans.extend(part.first().map(key).zip(part.last().map(key)));
+            slice.RowsToMerge.extend(part.first().map(key).zip(part.last().map(key)));
             for row in part.iter().map(|slot| remaining.row_at(*slot)) {
                 bytes -= row.bytes();
                 slice.rows.push((Key::new(row.key), row.value.map(Bytes::copy_from_slice)));
@@ -323,7 +323,7 @@ impl DeferredRows {
 
     /// Counts the rows from index `nth` onwards whose keys are less than `key`. Uses exponential search, so the cost is
     /// logarithmic in the result.
-    fn count_before(&self, nth: usize, key: &[u8]) -> usize {
+    fn count_rows_before_key(&self, nth: usize, key: &[u8]) -> usize {
         let rest = &self.slots[nth..];
         let is_before = |slot: &Slot| self.row_at(*slot).key < key;
         let mut end = 1;

@@ -23,11 +23,11 @@ const DENSE_STRETCH_ROWS: Threshold<usize> = threshold!("dense-rows", 256);
 const SAMPLE_ROWS: usize = 16;
 /// The number of unchanged B-tree rows that may lie between the rows of a flush for these to still count as adjacent,
 /// in addition to one for each existing row that the flush changes there.
-const UNCHANGED_ROWS_MAX: usize = 4;
+const UNCHANGED_ROWS_BETWEEN_MAX: usize = 4;
 
 /// Returns, for each of these sorted rows of [`Table::Data`], whether it is dense: adjacent to other changed rows, so
 /// that it should go directly into the B-tree instead of a sorted run. `before` is the state before the flush.
-pub fn find(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineError> {
+pub fn find_dense_rows(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineError> {
     let length = DENSE_STRETCH_ROWS.get();
     let mut are_dense = vec![false; rows.len()];
     // Prefetch only the first leaf of each group of rows, which is enough to recognise that the rows are scattered over
@@ -58,7 +58,7 @@ fn is_dense(stretch: &[Row], before: &FlushedTables) -> Result<bool, EngineError
     let end = KeyRange::of_key(&stretch[stretch.len() - 1].1).end;
     let mut tree = before.btree_table(Table::Data).cursor(&stretch[0].1, &end);
     let mut changed = stretch.iter().map(|(_, key, _)| &key[..]).peekable();
-    let mut allowed = UNCHANGED_ROWS_MAX;
+    let mut allowed = UNCHANGED_ROWS_BETWEEN_MAX;
     while let Some((key, _)) = tree.peek()? {
         while changed.next_if(|changed| *changed < key).is_some() {}
         if changed.next_if_eq(&key).is_some() {

@@ -48,21 +48,21 @@ const CHUNK_BYTES_MAX: usize = 120 << 10;
 /// Values longer than this many bytes go to the value log. For small segments the threshold is lower: the segment size
 /// divided by [`INLINE_VALUE_DIVISOR`].
 const INLINE_VALUE_BYTES_MAX: usize = 256;
-const INLINE_VALUE_DIVISOR: usize = 1024;
+const INLINE_VALUE_SEGMENT_DIVISOR: usize = 1024;
 /// A flush garbage-collects the value log extents whose live fraction is at most this. A higher value saves space, but
 /// costs more writes.
 const GC_LIVE_RATIO: f64 = 0.375;
 /// The target ratio of keys in the B-tree to [deferred](super::deferred) keys, which wait in sorted runs. At this
 /// ratio, a flush merges more than ten rows into each page that it touches. Deferring more rows would save writes, but
 /// their old values would be recognised as garbage later.
-const KEYS_PER_DEFERRED: f64 = 6.0;
+const TREE_KEYS_PER_DEFERRED_KEY: f64 = 6.0;
 /// However small the B-tree is, the sorted runs may hold the rows of this many flushes before they are merged.
-const DEFERRED_FLUSHES_MIN: f64 = 3.0;
+const SORTED_RUN_FLUSHES_MIN: f64 = 3.0;
 /// Limit on the value log space that rows in the sorted runs may keep from being freed: this many WAL segments, plus
 /// half of the live bytes. Beyond it, each flush merges more of those rows into the B-tree.
 const PINNED_SEGMENTS_MAX: u64 = 8;
 /// The approximate ratio of the file size to the size of redb's allocator state, which every durable commit writes.
-const ALLOCATOR_STATE_DIVISOR: u64 = 8192;
+const FILE_TO_ALLOCATOR_STATE_RATIO: u64 = 8192;
 
 /// A flush in progress.
 pub struct Flush {
@@ -74,7 +74,7 @@ pub struct Flush {
     rows: Vec<Row>,
     /// Whether each row is [`dense`], that is, adjacent to other changed rows so that it bypasses the sorted run. Set
     /// before the rows are written to redb. Rows beyond the end of this list are not dense.
-    are_dense: Vec<bool>,
+    dense_row_flags: Vec<bool>,
     /// The index in `rows` at which the next step starts.
     next_row: usize,
     phase: FlushPhase,
@@ -88,7 +88,7 @@ pub struct Flush {
     /// fewer rows from the sorted runs.
     pub(super) tree_rows_max: usize,
     /// A rough upper bound on the bytes of the pages that this flush has replaced so far.
-    replaced_bytes: usize,
+    replaced_page_bytes: usize,
     /// The number of completed steps, and the estimated total.
     steps_done_and_total: (usize, usize),
     segment_bytes: usize,
@@ -123,24 +123,24 @@ impl Flush {
             FlushPhase::WriteTree(Arc::default(), Vec::new(), Arc::default())
         };
         tree.last_flush = tree.last_flush.next();
-        let segment_bytes = tree.sizes.segment_bytes;
+        let segment_bytes = tree.options.segment_bytes;
         // Merge more rows from the sorted runs into the B-tree if they keep too much of the value log from being freed.
         // A flush with few keys would otherwise merge only a few rows, however long its values are.
-        let pinned_bytes_max = PINNED_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.bytes().1 / 2;
-        let pins_too_much = tree.bytes_pinned_by_deferred() > pinned_bytes_max;
+        let pinned_bytes_max = PINNED_SEGMENTS_MAX * segment_bytes as u64 + tree.extents.total_and_live_bytes().1 / 2;
+        let pins_too_much = tree.bytes_pinned_by_deferred_rows() > pinned_bytes_max;
         planted!(DeferRowsDespitePinnedExtents, let pins_too_much = false);
         let mut flush = Flush {
             number: tree.last_flush,
             base_tables,
             rows: layers::sorted_rows(layers),
-            are_dense: Vec::new(),
+            dense_row_flags: Vec::new(),
             next_row: 0,
             phase,
             wal_position,
             gc_extents: Vec::new(),
-            slice_rows_min: if pins_too_much { tree.sizes.segment_rows } else { 0 },
+            slice_rows_min: if pins_too_much { tree.options.segment_rows } else { 0 },
             tree_rows_max: usize::MAX,
-            replaced_bytes: 0,
+            replaced_page_bytes: 0,
             steps_done_and_total: (0, 0),
             segment_bytes,
         };
@@ -176,14 +176,14 @@ impl Flush {
     }
 
     fn is_long(&self, (table, _, value): &Row) -> bool {
-        let inline_bytes_max = INLINE_VALUE_BYTES_MAX.min(self.segment_bytes / INLINE_VALUE_DIVISOR);
+        let inline_bytes_max = INLINE_VALUE_BYTES_MAX.min(self.segment_bytes / INLINE_VALUE_SEGMENT_DIVISOR);
         self.base_tables.value_log.is_some()
             && table.has_long_values()
             && value.as_ref().is_some_and(|value| value.len() > inline_bytes_max)
     }
 
     /// Selects the extents that are mostly garbage for collection by this flush.
-    pub fn select_garbage(&mut self, tree: &Tree) {
+    pub fn select_extents_for_gc(&mut self, tree: &Tree) {
         self.select_sparse_extents(tree, GC_LIVE_RATIO, FlushNumber::MAX);
     }
 
@@ -226,15 +226,15 @@ impl Flush {
                     return Ok(false);
                 }
                 if end > offset {
-                    tree.extents.add(offset..end, self.number, tree.retired.next_version());
+                    tree.extents.add(offset..end, self.number, tree.retired_storage.next_version());
                 }
                 // Subtract the memory of the sorted runs that only old views keep alive, because a backup may hold a
                 // view for hours.
                 let bytes_left = tree
-                    .sizes
-                    .deferred_bytes
-                    .saturating_sub(tree.retired.bytes_of_deferred(&self.base_tables.deferred));
-                self.defer_user_keys(bytes_left.max(tree.sizes.deferred_bytes.min(self.segment_bytes)))?;
+                    .options
+                    .sorted_run_bytes_max
+                    .saturating_sub(tree.retired_storage.retained_sorted_run_bytes(&self.base_tables.deferred));
+                self.move_user_keys_to_run(bytes_left.max(tree.options.sorted_run_bytes_max.min(self.segment_bytes)))?;
             }
         }
         self.write_tree(tree, if is_divided { self.tree_step_bytes() } else { usize::MAX })
@@ -311,19 +311,19 @@ impl Flush {
     /// Moves the user keys of this flush into a new sorted run, and instead takes a range of adjacent rows out of all
     /// runs to write to the B-tree. That range is sized so that the runs converge on their limit: a fixed fraction of
     /// the keys in the B-tree, and at most `bytes_max` bytes.
-    fn defer_user_keys(&mut self, bytes_max: usize) -> Result<(), EngineError> {
+    fn move_user_keys_to_run(&mut self, bytes_max: usize) -> Result<(), EngineError> {
         let keys =
             self.rows.partition_point(|row| row.0 < Table::Data)..self.rows.partition_point(|row| row.0 <= Table::Data);
         // A flush that is short of disk space puts even adjacent rows into the sorted run, because writing them to the
         // B-tree would need a copy of every page that they change.
         let are_dense = match self.tree_rows_max {
-            usize::MAX => dense::find(&self.rows[keys.clone()], &self.base_tables)?,
+            usize::MAX => dense::find_dense_rows(&self.rows[keys.clone()], &self.base_tables)?,
             _ => vec![false; keys.len()],
         };
         let scattered = self.rows[keys.clone()].iter().zip(&are_dense).filter(|(_, is_dense)| !**is_dense);
         let rows = scattered.map(|((_, key, value), _)| (&key[..], value.as_deref()));
         let run = Arc::new(Run::new(self.number, rows));
-        let by_rows = keys.len() as f64 * KEYS_PER_DEFERRED / self.base_tables.keys_in_tree()?.max(1) as f64;
+        let by_rows = keys.len() as f64 * TREE_KEYS_PER_DEFERRED_KEY / self.base_tables.keys_in_tree()?.max(1) as f64;
         // Multiply by two because a sorted run stays in memory for a whole sweep of the key space, while its average
         // row is merged into the B-tree after half of one.
         let mut by_bytes = 2.0 * run.encoded().len() as f64 / bytes_max as f64;
@@ -332,7 +332,7 @@ impl Flush {
         if self.base_tables.deferred.bytes_of_runs() > bytes_max {
             by_bytes *= 2.0;
         }
-        let share = by_rows.min(1.0 / DEFERRED_FLUSHES_MIN).max(by_bytes);
+        let share = by_rows.min(1.0 / SORTED_RUN_FLUSHES_MIN).max(by_bytes);
         let slice_max = self.tree_rows_max.saturating_sub(self.rows.len() - keys.len());
         let (remaining, slice) =
             self.base_tables.deferred.add_run_and_take_slice(run.clone(), share, (self.slice_rows_min, slice_max));
@@ -344,10 +344,10 @@ impl Flush {
         let mut moved = Vec::from_iter(self.rows.drain(keys.clone()).zip(are_dense).filter(|(_, is_dense)| *is_dense));
         moved.extend(slice.rows.into_iter().map(|(key, value)| ((Table::Data, key, value), false)));
         moved.sort_by(|(a, _), (b, _)| a.1.cmp(&b.1));
-        self.are_dense = vec![false; keys.start];
-        self.are_dense.extend(moved.iter().map(|(_, is_dense)| is_dense));
+        self.dense_row_flags = vec![false; keys.start];
+        self.dense_row_flags.extend(moved.iter().map(|(_, is_dense)| is_dense));
         self.rows.splice(keys.start..keys.start, moved.into_iter().map(|(row, _)| row));
-        (self.next_row, self.phase) = (0, FlushPhase::WriteTree(run, slice.spans, Arc::new(remaining)));
+        (self.next_row, self.phase) = (0, FlushPhase::WriteTree(run, slice.RowsToMerge, Arc::new(remaining)));
         Ok(())
     }
 
@@ -367,8 +367,8 @@ impl Flush {
         self.next_row = part.end;
         let mut transaction = tree.database.begin_write().map_err(EngineError::disk)?;
         let has_pointers = self.base_tables.value_log.is_some();
-        let rows = (&self.rows[part.clone()], self.are_dense.get(part.start..).unwrap_or_default());
-        self.replaced_bytes +=
+        let rows = (&self.rows[part.clone()], self.dense_row_flags.get(part.start..).unwrap_or_default());
+        self.replaced_page_bytes +=
             write_rows_prefetched(&transaction, rows, &self.base_tables, &mut tree.extents, &tree.health)?;
         planted!(MarkFlushCompleteEarly if !is_last, self.wal_position.into_iter().try_for_each(|position| put_wal_position(&transaction, position))?);
         if let Some(position) = self.wal_position.filter(|_| is_last) {
@@ -377,7 +377,7 @@ impl Flush {
         let mut free = Vec::new();
         if has_pointers && is_last {
             let oldest = remaining.oldest_flush.unwrap_or(FlushNumber::MAX);
-            runs::save(self.number, run, (remaining.round_start, spans), &transaction).map_err(EngineError::disk)?;
+            runs::save(self.number, run, (remaining.sweep_start_flush, spans), &transaction).map_err(EngineError::disk)?;
             planted!(
                 DeleteDeferredRowsEarly,
                 runs::remove_before(self.number, &transaction).map_err(EngineError::disk)?
@@ -390,7 +390,7 @@ impl Flush {
         if has_pointers {
             tree.extents.save(&transaction).map_err(EngineError::disk)?;
         }
-        let frees_much = is_first && tree.replaced_bytes as u64 >= tree.file_bytes / ALLOCATOR_STATE_DIVISOR;
+        let frees_much = is_first && tree.last_flush_replaced_bytes as u64 >= tree.file_bytes / FILE_TO_ALLOCATOR_STATE_RATIO;
         planted!(MarkFlushCompleteEarly, let frees_much = true);
         match frees_much || is_last {
             // Quick repair lets redb open the file immediately after a crash, however large it is.
@@ -401,7 +401,7 @@ impl Flush {
         if !is_last {
             return Ok(false);
         }
-        tree.replaced_bytes = self.replaced_bytes;
+        tree.last_flush_replaced_bytes = self.replaced_page_bytes;
         tree.rewrite.iter().try_for_each(|rewrite| {
             planted!(RewriteWithoutFlushes, return Ok(()));
             rewrite.write(&self.rows, &self.base_tables)

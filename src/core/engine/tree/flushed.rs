@@ -130,16 +130,16 @@ impl FlushedTables {
     }
 
     /// Adds the keys of flagged rows (those with a lock, a TTL or a write id) to `found`, starting at `start`.
-    pub fn find_flagged(&self, start: &[u8], found: &mut FlaggedKeys) -> Result<(), EngineError> {
+    pub fn find_keys_with_metadata(&self, start: &[u8], found: &mut FlaggedKeys) -> Result<(), EngineError> {
         let deferred = self.deferred.index_range(start, found.end()).map(|nth| self.deferred.row(nth));
-        found.add(deferred.map(|row| (row.key, row.value.is_some_and(index::is_stored_flagged))));
+        found.add(deferred.map(|row| (row.key, row.value.is_some_and(index::stored_row_needs_indexing))));
         if self.header_count > Some(0) {
             found.add_stored(self.btree_table(Table::Headers).cursor(start, found.end()), |_| true)?;
         }
         match self.index.as_ref().filter(|index| index.is_complete()) {
             Some(index) => found.add_stored(index.keys().cursor(start, found.end()), |_| true),
             None => {
-                found.add_stored(self.btree_table(Table::Data).cursor(start, found.end()), index::is_stored_flagged)
+                found.add_stored(self.btree_table(Table::Data).cursor(start, found.end()), index::stored_row_needs_indexing)
             }
         }
     }

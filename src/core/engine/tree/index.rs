@@ -20,23 +20,23 @@ use crate::engine::{
 };
 
 /// The redb table that holds the keys of the rows with a lock, a TTL or a write id. Its values are empty.
-pub const INDEX: Definition = TableDefinition::new("flagged");
+pub const KEYS_WITH_METADATA_TABLE: Definition = TableDefinition::new("flagged");
 /// The redb table that holds the key at which the initial index build continues. It is empty once the index is
 /// complete.
-pub const UNINDEXED: TableDefinition<(), &[u8]> = TableDefinition::new("unindexed");
+pub const INDEX_BUILD_CURSOR: TableDefinition<(), &[u8]> = TableDefinition::new("unindexed");
 
 /// Returns whether a row belongs in the index of rows with a lock, a TTL or a write id, which is the case if its first
 /// byte is nonzero. `row` may be only a prefix.
-pub fn is_flagged(row: &[u8]) -> bool {
+pub fn has_row_metadata(row: &[u8]) -> bool {
     row.first().is_some_and(|kind| *kind != 0)
 }
 
 /// Returns whether a row in redb's stored form, which may be a value pointer, belongs in the index. A row that cannot
 /// be parsed is indexed, so that its reader sees the error.
-pub fn is_stored_flagged(row: &[u8]) -> bool {
+pub fn stored_row_needs_indexing(row: &[u8]) -> bool {
     match StoredValue::parse(row) {
-        Ok(StoredValue::Value(value)) => is_flagged(value),
-        Ok(StoredValue::Pointer(pointer)) => is_flagged(&pointer.prefix),
+        Ok(StoredValue::Value(value)) => has_row_metadata(value),
+        Ok(StoredValue::Pointer(pointer)) => has_row_metadata(&pointer.prefix),
         Err(_) => true,
     }
 }
@@ -50,16 +50,16 @@ pub struct Index {
 impl Index {
     /// Opens the index of rows with locks and TTLs. Returns `None` if the file has no such index.
     pub fn open(transaction: &Arc<ReadTransaction>) -> Result<Option<Index>, EngineError> {
-        let Some(keys) = TreeTable::open(transaction, INDEX, Table::Data)? else { return Ok(None) };
+        let Some(keys) = TreeTable::open(transaction, KEYS_WITH_METADATA_TABLE, Table::Data)? else { return Ok(None) };
         let next =
-            transaction.open_table(UNINDEXED).map_err(EngineError::disk)?.get_owned(()).map_err(EngineError::disk)?;
+            transaction.open_table(INDEX_BUILD_CURSOR).map_err(EngineError::disk)?.get_owned(()).map_err(EngineError::disk)?;
         Ok(Some(Index { keys, first_unindexed_key: next.map(|key| key.value().to_vec()) }))
     }
 
     /// Creates an empty index. If the B-tree already `has_rows`, the index is marked as incomplete.
     pub fn create(transaction: &WriteTransaction, has_rows: bool) -> Result<(), redb::Error> {
-        transaction.open_table(INDEX)?;
-        let mut unindexed = transaction.open_table(UNINDEXED)?;
+        transaction.open_table(KEYS_WITH_METADATA_TABLE)?;
+        let mut unindexed = transaction.open_table(INDEX_BUILD_CURSOR)?;
         if has_rows {
             unindexed.insert((), &[][..])?;
         }
@@ -77,7 +77,7 @@ impl Index {
     /// Adds each key whose flag is true to the index, and removes the others. `keys` must be sorted.
     pub fn write(&self, transaction: &WriteTransaction, keys: &[(&[u8], bool)]) -> Result<(), EngineError> {
         self.keys.prefetch(keys.iter().map(|(key, _)| *key).collect())?;
-        let mut index = transaction.open_table(INDEX).map_err(EngineError::disk)?;
+        let mut index = transaction.open_table(KEYS_WITH_METADATA_TABLE).map_err(EngineError::disk)?;
         for &(key, is_flagged) in keys {
             let changed = if is_flagged { index.insert(key, &[][..]) } else { index.remove(key) };
             changed.map_err(EngineError::disk)?;
@@ -94,15 +94,15 @@ impl Index {
     ) -> Result<(), EngineError> {
         let Some(start) = &self.first_unindexed_key else { return Ok(()) };
         let mut rows = data.cursor(start, &[]);
-        let mut index = transaction.open_table(INDEX).map_err(EngineError::disk)?;
+        let mut index = transaction.open_table(KEYS_WITH_METADATA_TABLE).map_err(EngineError::disk)?;
         while let Some((key, row)) = rows.peek()?.filter(|_| bytes > 0) {
-            if is_stored_flagged(row) {
+            if stored_row_needs_indexing(row) {
                 index.insert(key, &[][..]).map_err(EngineError::disk)?;
             }
             bytes = bytes.saturating_sub(1 + key.len() + row.len());
             rows.advance();
         }
-        let mut unindexed = transaction.open_table(UNINDEXED).map_err(EngineError::disk)?;
+        let mut unindexed = transaction.open_table(INDEX_BUILD_CURSOR).map_err(EngineError::disk)?;
         match rows.peek()? {
             Some((key, _)) => unindexed.insert((), key).map(drop).map_err(EngineError::disk),
             None => unindexed.remove(()).map(drop).map_err(EngineError::disk),

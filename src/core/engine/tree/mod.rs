@@ -32,7 +32,7 @@ use self::{
     flushed::FlushedTables,
     format::put_format,
     index::Index,
-    retired::Retired,
+    retired::RetiredExtentsAndFiles,
     rewrite::Rewrite,
     rows::write_rows_prefetched,
     runs::{RUNS, RunMerger},
@@ -65,12 +65,12 @@ const INDEX_STEPS_PER_SEGMENT: usize = 4;
 
 // The intermediate format versions, which add the value log, the table of row headers and the index one at a time. A
 // file from an older release may have any of them.
-const VALUES_FORMAT: u64 = 12;
-const HEADERS_FORMAT: u64 = 13;
+const VALUE_LOG_FORMAT: u64 = 12;
+const HEADERS_FORMAT_VERSION: u64 = 13;
 const INDEX_FORMAT: u64 = 14;
 /// At startup, the sorted runs (flushed rows not yet merged into the B-tree) are loaded into memory up to this multiple
 /// of [`EngineOptions::deferred_bytes`], because flushes may overshoot that limit.
-const STARTUP_RUN_MEMORY_FACTOR: Threshold<usize> = threshold!("runs-at-start", 2);
+const SORTED_RUN_STARTUP_MEMORY_FACTOR: Threshold<usize> = threshold!("runs-at-start", 2);
 
 /// The engine's data files, and any flush or rewrite that is in progress on them.
 pub struct Tree {
@@ -81,14 +81,14 @@ pub struct Tree {
     last_flush: FlushNumber,
     flush: Option<Flush>,
     rewrite: Option<Rewrite>,
-    retired: Retired,
+    retired_storage: RetiredExtentsAndFiles,
     /// The lowest observed ratio of redb file bytes to row bytes, that is, the ratio when the file was fullest.
-    size_ratio: f64,
+    lowest_file_to_row_bytes_ratio: f64,
     /// The size of the redb file in bytes when it was last measured.
     file_bytes: u64,
     /// A rough upper bound on the bytes of the pages that the last flush replaced.
-    replaced_bytes: usize,
-    sizes: EngineOptions,
+    last_flush_replaced_bytes: usize,
+    options: EngineOptions,
     health: Arc<DiskHealth>,
 }
 
@@ -121,11 +121,11 @@ impl Tree {
             last_flush: FlushNumber::default(),
             flush: None,
             rewrite: None,
-            retired: Retired::default(),
-            size_ratio: FILE_TO_ROW_BYTES_RATIO as f64,
+            retired_storage: RetiredExtentsAndFiles::default(),
+            lowest_file_to_row_bytes_ratio: FILE_TO_ROW_BYTES_RATIO as f64,
             file_bytes: 0,
-            replaced_bytes: 0,
-            sizes,
+            last_flush_replaced_bytes: 0,
+            options: sizes,
             health,
         })
     }
@@ -150,13 +150,13 @@ impl Tree {
         let last_run = runs::last_flush(&read).map_err(EngineError::disk)?;
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.extents = extents;
-        self.retired.add_gaps(gaps);
+        self.retired_storage.add_unused_extents(gaps);
         // `checkpoint_on_open` means that the disk is low on space. Then load all sorted runs regardless of the memory
         // limit: merging them into the B-tree could fail at every start, and memory is easier to add than disk space.
-        let bytes_max = if self.sizes.checkpoint_on_open {
+        let bytes_max = if self.options.checkpoint_on_open {
             usize::MAX
         } else {
-            self.sizes.deferred_bytes.saturating_mul(STARTUP_RUN_MEMORY_FACTOR.get())
+            self.options.sorted_run_bytes_max.saturating_mul(SORTED_RUN_STARTUP_MEMORY_FACTOR.get())
         };
         let deferred = runs::open(&read, bytes_max).map_err(EngineError::disk)?;
         drop(read);
@@ -175,7 +175,7 @@ impl Tree {
         let begin_read = |database: &Database| database.begin_read().map_err(EngineError::disk);
         let mut merge = RunMerger::new(&begin_read(&self.database)?).map_err(EngineError::disk)?;
         loop {
-            let rows = merge.take(&begin_read(&self.database)?, self.sizes.segment_rows).map_err(EngineError::disk)?;
+            let rows = merge.take(&begin_read(&self.database)?, self.options.segment_rows).map_err(EngineError::disk)?;
             let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
             transaction.set_quick_repair(true);
             write_rows_prefetched(&transaction, (&rows, &[]), &self.tables, &mut self.extents, &self.health)?;
@@ -200,7 +200,7 @@ impl Tree {
     /// Installs `tables` as the next version of the flushed state, and retires the value log `extents` that it no
     /// longer needs.
     fn install_version(&mut self, tables: Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
-        self.retired.retire_version(&std::mem::replace(&mut self.tables, tables), extents);
+        self.retired_storage.retire_version(&std::mem::replace(&mut self.tables, tables), extents);
     }
 
     /// Reopens the flushed tables so that they reflect redb's last commit. The sorted runs stay the same.
@@ -233,7 +233,7 @@ impl Tree {
             Ok(transaction)
         };
         let transaction = begin(&self.database).map_err(EngineError::disk)?;
-        put_format(&transaction, VALUES_FORMAT)?;
+        put_format(&transaction, VALUE_LOG_FORMAT)?;
         transaction.commit().map_err(EngineError::disk)?;
         self.open_value_log(disk, path)
     }
@@ -241,7 +241,7 @@ impl Tree {
     /// Upgrades a file that already has a value log to the next format version.
     pub fn upgrade_format(&mut self) -> Result<(), EngineError> {
         if self.tables.header_count.is_none() {
-            self.upgrade_to(HEADERS_FORMAT, |transaction| {
+            self.upgrade_to(HEADERS_FORMAT_VERSION, |transaction| {
                 Ok(transaction.open_table(Table::Headers.definition()).map(drop)?)
             })
         } else if self.tables.index.is_none() {
@@ -275,7 +275,7 @@ impl Tree {
         transaction.set_quick_repair(true);
         index.build_step(
             self.tables.btree_table(Table::Data),
-            self.sizes.segment_bytes / INDEX_STEPS_PER_SEGMENT + 1,
+            self.options.segment_bytes / INDEX_STEPS_PER_SEGMENT + 1,
             &transaction,
         )?;
         transaction.commit().map_err(EngineError::disk)?;
@@ -304,12 +304,12 @@ impl Tree {
         assert!(!self.is_flushing(), "a flush is already in progress");
         let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(position));
         flush.tree_rows_max = tree_rows_max;
-        flush.select_garbage(self);
+        flush.select_extents_for_gc(self);
         self.flush = Some(flush);
     }
 
     /// Starts a flush that writes no WAL segment, and only merges rows from the sorted runs into the B-tree.
-    pub fn begin_moving_deferred(&mut self) {
+    pub fn begin_merging_deferred_rows(&mut self) {
         self.flush = Some(self.flush_without_batches());
     }
 
@@ -327,7 +327,7 @@ impl Tree {
     fn flush_without_batches(&mut self) -> Flush {
         assert!(!self.is_flushing(), "a flush is already in progress");
         let mut flush = Flush::begin(self, [], None);
-        flush.slice_rows_min = self.sizes.segment_rows;
+        flush.slice_rows_min = self.options.segment_rows;
         flush
     }
 
@@ -361,7 +361,7 @@ impl Tree {
         let must_collect = matches!(reason, CheckpointReason::Commit);
         planted!(CheckpointKeepsGarbage, let must_collect = false);
         if must_collect {
-            flush.select_garbage(self);
+            flush.select_extents_for_gc(self);
         }
         flush.run_to_completion(self)
     }
@@ -369,8 +369,8 @@ impl Tree {
 
 /// Space reclamation.
 impl Tree {
-    pub fn sizes(&self) -> &EngineOptions {
-        &self.sizes
+    pub fn engine_options(&self) -> &EngineOptions {
+        &self.options
     }
 
     pub fn extents(&self) -> &Extents {
@@ -379,13 +379,13 @@ impl Tree {
 
     /// Returns the total size in bytes of the value log extents that cannot be freed yet, because rows in the sorted
     /// runs may point into them.
-    pub fn bytes_pinned_by_deferred(&self) -> u64 {
+    pub fn bytes_pinned_by_deferred_rows(&self) -> u64 {
         self.tables.deferred.oldest_flush.map_or(0, |oldest| self.extents.bytes_since(oldest))
     }
 
     /// Returns the total size in bytes of the files that rewrites have replaced, but that views still keep open.
     pub fn bytes_of_old_files(&self) -> u64 {
-        self.retired.bytes_of_files()
+        self.retired_storage.bytes_of_files()
     }
 
     /// Returns the disk space in bytes of the pages that redb has allocated. Reads all pages.
@@ -397,7 +397,7 @@ impl Tree {
     }
 
     pub fn size_ratio(&self) -> f64 {
-        self.size_ratio
+        self.lowest_file_to_row_bytes_ratio
     }
 
     pub fn file_bytes(&self) -> u64 {
@@ -411,22 +411,22 @@ impl Tree {
 
     /// Records an observed ratio of file bytes to row bytes, keeping the lowest.
     pub fn record_size_ratio(&mut self, ratio: f64) {
-        self.size_ratio = self.size_ratio.min(ratio);
+        self.lowest_file_to_row_bytes_ratio = self.lowest_file_to_row_bytes_ratio.min(ratio);
     }
 
     /// Returns whether [`Self::release`] would free any space.
-    pub fn can_release(&self) -> bool {
-        !self.is_flushing() && self.retired.has_unreferenced()
+    pub fn can_release_space(&self) -> bool {
+        !self.is_flushing() && self.retired_storage.has_unreferenced()
     }
 
     /// Frees the extents and replaced files that no view can read. Does nothing during a flush, whose new extent is not
     /// registered yet.
-    pub fn release(&mut self) -> Result<(), EngineError> {
+    pub fn free_unreferenced_space(&mut self) -> Result<(), EngineError> {
         if self.is_flushing() {
             return Ok(());
         }
         // Release from the end of the file backwards, so that each release can truncate the file.
-        for offset in self.retired.take_unreferenced().into_iter().rev() {
+        for offset in self.retired_storage.take_unreferenced().into_iter().rev() {
             self.extents.release(offset, self.tables.expect_value_log()).map_err(EngineError::disk)?;
         }
         Ok(())
@@ -438,7 +438,7 @@ impl Tree {
 
     /// Starts a rewrite of this tree's file, which is located at `path`.
     pub fn begin_rewrite(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
-        self.rewrite = Some(Rewrite::begin(disk, path, self.sizes.copy_cache_bytes(), &self.health)?);
+        self.rewrite = Some(Rewrite::begin(disk, path, self.options.copy_cache_bytes(), &self.health)?);
         Ok(())
     }
 
@@ -452,7 +452,7 @@ impl Tree {
     pub fn rewrite_step(&mut self, disk: &dyn Disk, path: &Path, bytes: u64) -> Result<bool, EngineError> {
         assert!(!self.is_flushing(), "cannot copy rows for a rewrite during a flush");
         let mut rewrite = self.rewrite.take().expect("a rewrite is in progress");
-        if rewrite.copy_step(&self.tables, (self.sizes.segment_bytes / REWRITE_STEPS_PER_SEGMENT).max(1))? {
+        if rewrite.copy_step(&self.tables, (self.options.segment_bytes / REWRITE_STEPS_PER_SEGMENT).max(1))? {
             self.rewrite = Some(rewrite);
             return Ok(false);
         }
@@ -461,11 +461,11 @@ impl Tree {
         rename_temp(disk, path)?;
         // Reopen the copy with the full cache size, because redb cannot resize the cache of an open file.
         let file = disk.open(path).map_err(EngineError::disk)?;
-        let database = open_database(file, self.sizes.file_cache_bytes(), self.health.clone())?;
+        let database = open_database(file, self.options.file_cache_bytes(), self.health.clone())?;
         let old = std::mem::replace(&mut self.database, database);
         self.reopen_tables()?;
-        self.retired.retire_file(old, bytes);
-        self.size_ratio = FILE_TO_ROW_BYTES_RATIO as f64;
+        self.retired_storage.retire_file(old, bytes);
+        self.lowest_file_to_row_bytes_ratio = FILE_TO_ROW_BYTES_RATIO as f64;
         Ok(true)
     }
 }

@@ -30,7 +30,7 @@ const COLD_ROWS_MAX: usize = 1024;
 const BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
 /// Maximum gap in bytes between two values that are read together. Reading such a gap is cheaper than another system
 /// call.
-const GAP_BYTES_MAX: u64 = 4 << 10;
+const COALESCED_READ_GAP_BYTES_MAX: u64 = 4 << 10;
 /// Minimum number of bytes of the value log that a long scan reads ahead at an uncached value. It is small because a
 /// scan alternates between extents, and the page cache must retain this much of each.
 const WINDOW_BYTES: u64 = 32 << 10;
@@ -106,7 +106,7 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         pointers.retain(|(pointer, _)| u64::from(pointer.bytes) < BYTES_MAX.get());
         pointers.sort_unstable_by_key(|(pointer, _)| pointer.offset);
         let mut cold_runs = Vec::new();
-        let runs = pointers.chunk_by(|(a, _), (b, _)| (end(a)..=end(a) + GAP_BYTES_MAX).contains(&b.offset));
+        let runs = pointers.chunk_by(|(a, _), (b, _)| (end(a)..=end(a) + COALESCED_READ_GAP_BYTES_MAX).contains(&b.offset));
         for run in runs {
             if !self.read_adjacent(run, false)? {
                 cold_runs.push(run);

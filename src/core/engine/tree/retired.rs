@@ -20,15 +20,15 @@ use crate::{
 /// The value log extents and redb files that are no longer in use, but cannot be released until older views are
 /// dropped.
 #[derive(Default)]
-pub struct Retired {
+pub struct RetiredExtentsAndFiles {
     /// The current version of the tree. Each flush creates a new one.
     current_version: TreeVersion,
     versions: BTreeMap<TreeVersion, Weak<FlushedTables>>,
     /// The offset of each freed extent, with the range of versions that can read it.
-    extents: BTreeMap<u64, Range<TreeVersion>>,
-    files: Vec<ReplacedFile>,
+    RetiredStorage: BTreeMap<u64, Range<TreeVersion>>,
+    replaced_files: Vec<ReplacedFile>,
     /// The first version that uses the current redb file.
-    file_first_version: TreeVersion,
+    first_version_of_current_file: TreeVersion,
 }
 
 /// A redb file that a rewrite has replaced. It occupies disk space until it is closed.
@@ -38,7 +38,7 @@ struct ReplacedFile {
     versions: Range<TreeVersion>,
 }
 
-impl Retired {
+impl RetiredExtentsAndFiles {
     /// Returns the version that the flush in progress will create.
     pub fn next_version(&self) -> TreeVersion {
         self.current_version.next()
@@ -51,36 +51,36 @@ impl Retired {
         planted!(FreeExtentUnderOpenReadView, let tables = Weak::new());
         self.versions.insert(self.current_version, tables);
         self.current_version = self.current_version.next();
-        self.extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.current_version)));
+        self.RetiredStorage.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.current_version)));
     }
 
     /// Retires `database`, a replaced file that occupies `bytes` on disk. The current version is the first that does
     /// not use it.
     pub fn retire_file(&mut self, database: Database, bytes: u64) {
-        let versions = std::mem::replace(&mut self.file_first_version, self.current_version)..self.current_version;
-        self.files.push(ReplacedFile { _database: database, bytes, versions });
+        let versions = std::mem::replace(&mut self.first_version_of_current_file, self.current_version)..self.current_version;
+        self.replaced_files.push(ReplacedFile { _database: database, bytes, versions });
     }
 
     /// Registers unused ranges of the value log at these offsets. No version can read them, so they can be released
     /// immediately.
-    pub fn add_gaps(&mut self, offsets: Vec<u64>) {
-        self.extents.extend(offsets.into_iter().map(|offset| (offset, TreeVersion(0)..TreeVersion(0))));
+    pub fn add_unused_extents(&mut self, offsets: Vec<u64>) {
+        self.RetiredStorage.extend(offsets.into_iter().map(|offset| (offset, TreeVersion(0)..TreeVersion(0))));
     }
 
     pub fn bytes_of_files(&self) -> u64 {
-        self.files.iter().map(|file| file.bytes).sum()
+        self.replaced_files.iter().map(|file| file.bytes).sum()
     }
 
     /// Returns the memory in bytes that only old views keep alive for sorted runs and their indexes. `current` is the
     /// latest state, whose runs are not counted.
-    pub fn bytes_of_deferred(&self, current: &DeferredRows) -> usize {
+    pub fn retained_sorted_run_bytes(&self, current: &DeferredRows) -> usize {
         let mut runs = BTreeMap::new();
         let mut slots = 0;
         for tables in self.versions.values().filter_map(Weak::upgrade) {
             runs.extend(
                 tables.deferred.runs().filter(|(flush, _)| current.oldest_flush.is_none_or(|oldest| *flush < oldest)),
             );
-            slots += tables.deferred.bytes_of_slots();
+            slots += tables.deferred.index_bytes();
         }
         runs.values().sum::<usize>() + slots
     }
@@ -88,7 +88,7 @@ impl Retired {
     /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unreferenced`]
     /// would release it.
     pub fn has_unreferenced(&self) -> bool {
-        let mut versions = self.extents.values().chain(self.files.iter().map(|file| &file.versions));
+        let mut versions = self.RetiredStorage.values().chain(self.replaced_files.iter().map(|file| &file.versions));
         versions.any(|versions| !is_held_by_view(&self.versions, versions))
     }
 
@@ -96,8 +96,8 @@ impl Retired {
     /// ascending order.
     pub fn take_unreferenced(&mut self) -> Vec<u64> {
         self.versions.retain(|_, tables| tables.strong_count() > 0);
-        self.files.retain(|file| is_held_by_view(&self.versions, &file.versions));
-        self.extents
+        self.replaced_files.retain(|file| is_held_by_view(&self.versions, &file.versions));
+        self.RetiredStorage
             .extract_if(.., |_, versions| !is_held_by_view(&self.versions, versions))
             .map(|(offset, _)| offset)
             .collect()

@@ -24,10 +24,10 @@ use crate::{
         tree::{
             files::{create_database, temp_path},
             flushed::FlushedTables,
-            index::{INDEX, Index},
+            index::{KEYS_WITH_METADATA_TABLE, Index},
             rows::{ROW_OVERHEAD_BYTES, Row, write_rows},
-            runs::{RUNS, SLICES},
-            wal_position::{START_COUNT, WAL_POSITION},
+            runs::{RUNS, MERGED_SPANS_TABLE},
+            wal_position::{STARTUP_COUNT_TABLE, WAL_POSITION},
         },
         value_log::extents::EXTENTS,
     },
@@ -102,13 +102,13 @@ fn copy_internal_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result
     if names.iter().any(|name| name == Table::Headers.definition().name()) {
         to.open_table(Table::Headers.definition()).map_err(EngineError::disk)?;
     }
-    if names.iter().any(|name| name == INDEX.name()) {
+    if names.iter().any(|name| name == KEYS_WITH_METADATA_TABLE.name()) {
         Index::create(to, false).map_err(EngineError::disk)?;
     }
     copy(WAL_POSITION, from, to)?;
-    copy(START_COUNT, from, to)?;
+    copy(STARTUP_COUNT_TABLE, from, to)?;
     copy(EXTENTS, from, to)?;
-    copy(SLICES, from, to)?;
+    copy(MERGED_SPANS_TABLE, from, to)?;
     copy(RUNS, from, to)
 }
 

@@ -13,7 +13,7 @@ use crate::{
         tree::{
             backend::BLOCK_BYTES,
             flushed::FlushedTables,
-            index::{Index, is_stored_flagged},
+            index::{Index, stored_row_needs_indexing},
         },
         value_log::extents::Extents,
     },
@@ -51,8 +51,8 @@ pub fn write_rows(
             let (table, key, new) = &rows[nth];
             let new = new.as_deref();
             if index.is_some() && *table == Table::Data {
-                let is_flagged = new.is_some_and(is_stored_flagged);
-                if is_flagged != old.is_some_and(is_stored_flagged) {
+                let is_flagged = new.is_some_and(stored_row_needs_indexing);
+                if is_flagged != old.is_some_and(stored_row_needs_indexing) {
                     reflagged.push((&key[..], is_flagged));
                 }
             }

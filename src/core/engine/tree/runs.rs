@@ -34,7 +34,7 @@ pub const RUNS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs"
 /// The redb table that records how far the sorted runs have been merged into the B-tree. It maps each flush number to
 /// the flush that started the current sweep over the key space ([`DeferredRows::round_start`]), and to the key spans
 /// that the flush merged.
-pub const SLICES: TableDefinition<u64, (u64, Vec<SpanKeys>)> = TableDefinition::new("slices");
+pub const MERGED_SPANS_TABLE: TableDefinition<u64, (u64, Vec<SpanKeys>)> = TableDefinition::new("slices");
 
 type SpanKeys = (&'static [u8], &'static [u8]);
 
@@ -91,7 +91,7 @@ pub fn still_deferred(
     runs: Vec<Run>,
     flushes_with_slice: &[u64],
 ) -> Result<DeferredRows, redb::Error> {
-    let table = match transaction.open_table(SLICES) {
+    let table = match transaction.open_table(MERGED_SPANS_TABLE) {
         Err(TableError::TableDoesNotExist(_)) => return Ok(DeferredRows::from_runs(runs, &[], FlushNumber(0))),
         table => table?,
     };
@@ -191,7 +191,7 @@ pub fn save(
     if !slice.is_empty() {
         runs.insert((flush, END_MARKER_CHUNK), &[][..])?;
         let spans = Vec::from_iter(slice.iter().map(|(first, last)| (&first[..], &last[..])));
-        transaction.open_table(SLICES)?.insert(flush, (round, spans))?;
+        transaction.open_table(MERGED_SPANS_TABLE)?.insert(flush, (round, spans))?;
     }
     Ok(())
 }
@@ -199,7 +199,7 @@ pub fn save(
 /// Removes the sorted runs of all flushes before `flush`, and the records of the key spans that those flushes merged.
 pub fn remove_before(FlushNumber(flush): FlushNumber, transaction: &WriteTransaction) -> Result<(), redb::Error> {
     let mut runs = transaction.open_table(RUNS)?;
-    let mut slices = transaction.open_table(SLICES)?;
+    let mut slices = transaction.open_table(MERGED_SPANS_TABLE)?;
     while runs.first()?.is_some_and(|(key, _)| key.value().0 < flush) {
         runs.pop_first()?;
     }

@@ -27,7 +27,7 @@ use crate::{
 const READ_AHEAD_LEAVES: (usize, usize) = (4, 64);
 
 pub type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
-type Guard = OwnedAccessGuard<&'static [u8]>;
+type ValueGuard = OwnedAccessGuard<&'static [u8]>;
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 pub struct TreeTable {
@@ -78,17 +78,17 @@ impl TreeTable {
     }
 
     #[inline]
-    pub fn get(&self, key: &[u8]) -> Result<Option<Guard>, EngineError> {
+    pub fn get(&self, key: &[u8]) -> Result<Option<ValueGuard>, EngineError> {
         let on_miss = if BlockingMode::for_table(self.logical_table) == BlockingMode::Blocking {
             OnMiss::Wait
         } else {
-            OnMiss::Unwind
+            OnMiss::AbortRead
         };
         on_miss.run(|| self.with_rows(|rows| rows.get_owned(key))).unwrap_or_else(|| self.get_cold(key))
     }
 
     #[cold]
-    fn get_cold(&self, key: &[u8]) -> Result<Option<Guard>, EngineError> {
+    fn get_cold(&self, key: &[u8]) -> Result<Option<ValueGuard>, EngineError> {
         BlockingMode::ensure_may_block(CacheMiss {
             table: self.logical_table,
             key: key.to_vec(),
@@ -143,7 +143,7 @@ pub struct Cursor {
     /// The underlying redb iterator. An uncached page invalidates it, after which it is reopened.
     range: Option<OwnedRange<&'static [u8], &'static [u8]>>,
     /// The last row that was read, or `None` before the first row and at the end.
-    row: Option<(Guard, Guard)>,
+    row: Option<(ValueGuard, ValueGuard)>,
     /// Whether `row` has been consumed, so that [`Self::peek`] must read the next one.
     is_consumed: bool,
     /// The number of leaves to read ahead at the next cache miss.
@@ -159,7 +159,7 @@ impl Cursor {
     #[inline]
     pub fn peek(&mut self) -> Result<Option<Pair<'_>>, EngineError> {
         if self.is_consumed {
-            match OnMiss::Unwind.run(|| self.read_next()) {
+            match OnMiss::AbortRead.run(|| self.read_next()) {
                 Some(read) => read?,
                 None => self.read_cold()?,
             }

@@ -3,14 +3,14 @@
 use redb::{Database, ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
 
 use crate::engine::{
-    EngineError, PLAIN_FORMAT, Table, numbers::BatchNumber, tree::format::put_format, wal::file::WalPosition,
+    EngineError, REDB_ONLY_FORMAT_VERSION, Table, numbers::BatchNumber, tree::format::put_format, wal::file::WalPosition,
 };
 
 /// The redb table that holds the WAL position (batch number and checksum) of the last batch in the file.
 pub const WAL_POSITION: TableDefinition<(), (u64, u64)> = TableDefinition::new("mark");
 
 /// The redb table that counts startups, so that each one can resume the WAL with a unique record.
-pub const START_COUNT: TableDefinition<(), u64> = TableDefinition::new("starts");
+pub const STARTUP_COUNT_TABLE: TableDefinition<(), u64> = TableDefinition::new("starts");
 
 /// Initialises a new file with its tables, the WAL `position` and the plain format.
 pub fn initialise(transaction: &WriteTransaction, position: WalPosition) -> Result<(), EngineError> {
@@ -18,7 +18,7 @@ pub fn initialise(transaction: &WriteTransaction, position: WalPosition) -> Resu
         transaction.open_table(table.definition()).map_err(EngineError::disk)?;
     }
     put_wal_position(transaction, position)?;
-    put_format(transaction, PLAIN_FORMAT)
+    put_format(transaction, REDB_ONLY_FORMAT_VERSION)
 }
 
 pub fn put_wal_position(transaction: &WriteTransaction, position: WalPosition) -> Result<(), EngineError> {
@@ -41,7 +41,7 @@ pub fn read_wal_position(transaction: &ReadTransaction) -> Result<WalPosition, E
 pub fn increment_start_count(database: &Database) -> Result<u64, redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_quick_repair(true);
-    let mut starts = transaction.open_table(START_COUNT)?;
+    let mut starts = transaction.open_table(STARTUP_COUNT_TABLE)?;
     let start = starts.get(())?.map_or(0, |last| last.value()) + 1;
     starts.insert((), start)?;
     drop(starts);

@@ -17,9 +17,9 @@ const RECENT_READS_MAX: usize = 32;
 
 /// The byte ranges that scans have recently started to read from one file, used to detect sequential access.
 #[derive(Debug, Default)]
-pub struct WideReads(VecDeque<Range<u64>>);
+pub struct RecentScanReads(VecDeque<Range<u64>>);
 
-impl WideReads {
+impl RecentScanReads {
     /// Returns the byte range to read when a scan misses `page`: a whole aligned window if the page is near a recent
     /// read, and otherwise only the page.
     pub fn widen(&mut self, page: Range<u64>) -> Range<u64> {
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     fn reads_for(pages: impl Iterator<Item = u64>) -> (usize, u64) {
-        let mut wide = WideReads::default();
+        let mut wide = RecentScanReads::default();
         let reads = pages.map(|page| wide.widen(page * 4096..(page + 1) * 4096));
         let reads = BTreeSet::from_iter(reads.map(|read| (read.start, read.end)));
         (reads.len(), reads.iter().map(|(start, end)| (end - start) / 4096).sum())

@@ -36,7 +36,7 @@ struct Extent {
     live_bytes: u64,
     /// The flush that wrote this extent, or the later flush that garbage-collected it by copying its live values
     /// elsewhere.
-    flush: FlushNumber,
+    last_touched_by_flush: FlushNumber,
     /// The first version of the tree that can contain pointers into this extent.
     first_version: TreeVersion,
 }
@@ -66,7 +66,7 @@ impl Extents {
             let (offset, (bytes, live_bytes, flush)) = row.map(|(offset, extent)| (offset.value(), extent.value()))?;
             extents
                 .used
-                .insert(offset, Extent { bytes, live_bytes, flush: FlushNumber(flush), first_version: TreeVersion(0) });
+                .insert(offset, Extent { bytes, live_bytes, last_touched_by_flush: FlushNumber(flush), first_version: TreeVersion(0) });
             if end < offset {
                 extents.free.insert(end, offset - end);
             }
@@ -86,17 +86,17 @@ impl Extents {
 
     /// Returns the highest flush number of any extent in use.
     pub fn last_flush(&self) -> FlushNumber {
-        self.used.values().map(|extent| extent.flush).max().unwrap_or_default()
+        self.used.values().map(|extent| extent.last_touched_by_flush).max().unwrap_or_default()
     }
 
     /// Returns the total size of all extents, and the size of their live records, in bytes.
-    pub fn bytes(&self) -> (u64, u64) {
+    pub fn total_and_live_bytes(&self) -> (u64, u64) {
         self.used.values().fold((0, 0), |(all, live), extent| (all + extent.bytes, live + extent.live_bytes))
     }
 
     /// Returns the total size in bytes of the extents that belong to `flush` or a later flush.
     pub fn bytes_since(&self, flush: FlushNumber) -> u64 {
-        self.used.values().filter(|extent| extent.flush >= flush).map(|extent| extent.bytes).sum()
+        self.used.values().filter(|extent| extent.last_touched_by_flush >= flush).map(|extent| extent.bytes).sum()
     }
 
     /// Returns the offset of the first unused range with room for `bytes` bytes, which may be at the end of the file.
@@ -120,7 +120,7 @@ impl Extents {
         let used_end = self.used.range(..end).next_back().map(|(offset, extent)| offset + extent.bytes);
         let free_end = self.free.range(..end).next_back().map(|(offset, bytes)| offset + bytes);
         assert!(used_end.max(free_end) <= Some(start), "the extent {start}..{end} overlaps another one");
-        self.used.insert(start, Extent { bytes: end - start, live_bytes: 0, flush, first_version });
+        self.used.insert(start, Extent { bytes: end - start, live_bytes: 0, last_touched_by_flush: flush, first_version });
         self.dirty.insert(start);
     }
 
@@ -155,7 +155,7 @@ impl Extents {
     pub fn gc_candidates(&self, before: FlushNumber, share: f64, bytes_max: u64) -> Vec<(u64, u64)> {
         let share_of = |extent: &Extent| extent.live_bytes as f64 / extent.bytes as f64;
         let is_sparse = |extent: &Extent| extent.live_bytes > 0 && share_of(extent) <= share;
-        let old = self.used.iter().filter(|(_, extent)| extent.flush < before);
+        let old = self.used.iter().filter(|(_, extent)| extent.last_touched_by_flush < before);
         let mut sparse: Vec<_> = old.filter(|(_, extent)| is_sparse(extent)).collect();
         sparse.sort_by(|(_, a), (_, b)| share_of(a).total_cmp(&share_of(b)));
         let mut sum = 0;
@@ -171,7 +171,7 @@ impl Extents {
     /// from collecting the extent again, even after a restart.
     pub fn set_collected(&mut self, offset: u64, flush: FlushNumber) {
         if let Some(extent) = self.used.get_mut(&offset) {
-            extent.flush = flush;
+            extent.last_touched_by_flush = flush;
             self.dirty.insert(offset);
         }
     }
@@ -180,7 +180,7 @@ impl Extents {
     /// first tree version that could point into it.
     pub fn free_empty(&mut self, before: FlushNumber) -> Vec<(u64, TreeVersion)> {
         let empty: Vec<_> =
-            self.used.extract_if(.., |_, extent| extent.live_bytes == 0 && extent.flush < before).collect();
+            self.used.extract_if(.., |_, extent| extent.live_bytes == 0 && extent.last_touched_by_flush < before).collect();
         self.free.extend(empty.iter().map(|(offset, extent)| (*offset, extent.bytes)));
         self.dirty.extend(empty.iter().map(|(offset, _)| offset));
         empty.into_iter().map(|(offset, extent)| (offset, extent.first_version)).collect()
@@ -191,7 +191,7 @@ impl Extents {
         let mut table = transaction.open_table(EXTENTS)?;
         for offset in std::mem::take(&mut self.dirty) {
             match self.used.get(&offset) {
-                Some(extent) => table.insert(offset, (extent.bytes, extent.live_bytes, extent.flush.0))?,
+                Some(extent) => table.insert(offset, (extent.bytes, extent.live_bytes, extent.last_touched_by_flush.0))?,
                 None => table.remove(offset)?,
             };
         }

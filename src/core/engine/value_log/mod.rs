@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The prefix that marks a redb row as a value pointer or an escaped inline value.
-const TAG: [u8; 2] = [0xff, 0];
+const POINTER_OR_ESCAPE_PREFIX: [u8; 2] = [0xff, 0];
 /// The byte after [`TAG`] that marks an escaped inline value. No value is stored at offset zero, so an encoded pointer
 /// never starts with this byte.
 const ESCAPED_VALUE_BYTE: u8 = 0;
@@ -111,7 +111,7 @@ pub enum StoredValue<'a> {
 
 impl StoredValue<'_> {
     pub fn parse(row: &[u8]) -> Result<StoredValue<'_>, EngineError> {
-        match row.strip_prefix(&TAG) {
+        match row.strip_prefix(&POINTER_OR_ESCAPE_PREFIX) {
             None => Ok(StoredValue::Value(row)),
             Some([ESCAPED_VALUE_BYTE, value @ ..]) => Ok(StoredValue::Value(value)),
             Some(pointer) => postcard::from_bytes(pointer)
@@ -123,7 +123,7 @@ impl StoredValue<'_> {
 
 /// Encodes a value for inline storage in redb, escaping it if it could be mistaken for a pointer.
 pub fn escape(value: Bytes) -> Bytes {
-    if value.starts_with(&TAG) { [&TAG[..], &[ESCAPED_VALUE_BYTE], &value].concat().into() } else { value }
+    if value.starts_with(&POINTER_OR_ESCAPE_PREFIX) { [&POINTER_OR_ESCAPE_PREFIX[..], &[ESCAPED_VALUE_BYTE], &value].concat().into() } else { value }
 }
 
 pub fn record_bytes(key: &[u8], value_bytes: usize) -> u64 {
@@ -141,7 +141,7 @@ pub fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: &[u8], 
     let hash = row_hash(key, value).to_le_bytes();
     records.put_slice(value);
     let prefix = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
-    let row = (TAG, ValuePointer { offset, bytes: value.len() as u32, hash, prefix });
+    let row = (POINTER_OR_ESCAPE_PREFIX, ValuePointer { offset, bytes: value.len() as u32, hash, prefix });
     Bytes::copy_from_slice(postcard::to_slice(&row, &mut [0; 2 * size_of::<ValuePointer>()]).expect("any pointer fits"))
 }
 
@@ -374,7 +374,7 @@ impl ValueLog {
 
     /// Records that a scan has skipped a deleted row.
     pub fn record_skipped_deletion(&self) {
-        self.health.skipped_deletions.fetch_add(1, Ordering::Relaxed);
+        self.health.deleted_rows_skipped_by_scans.fetch_add(1, Ordering::Relaxed);
     }
 
     fn record_fatal_error(&self, error: io::Error) -> EngineError {

@@ -112,7 +112,7 @@ pub fn encode(
         for (index, (key, value)) in rows.iter().enumerate() {
             let reference = references.next_if(|(referring, _)| *table == Table::Data && *referring == index);
             let flags =
-                if key.is_new { NEW_KEY_FLAG } else { 0 } | if reference.is_some() { REFERENCE_FLAG } else { 0 };
+                if key.is_new_row { NEW_KEY_FLAG } else { 0 } | if reference.is_some() { REFERENCE_FLAG } else { 0 };
             record.put_u32_le(key.len() as u32 | flags);
             record.put_u32_le(value.as_ref().map_or(DELETED_LENGTH, |value| value.len() as u32));
             record.put_slice(key);

@@ -17,11 +17,11 @@ use crate::{
 };
 
 /// Minimum size in bytes of a row that is worth storing as a reference.
-pub const ROW_BYTES_MIN: usize = 4 * INLINE_PREFIX_BYTES;
+pub const REFERENCED_ROW_BYTES_MIN: usize = 4 * INLINE_PREFIX_BYTES;
 /// Maximum distance in bytes between the end of a value and its hinted position in the raft entry.
 const TRAILER_BYTES_MAX: usize = 256;
 /// The number of trailing bytes of a value that are searched for in order to locate it in the raft entry.
-const MATCH_SUFFIX_BYTES: usize = 8;
+const VALUE_SEARCH_SUFFIX_BYTES: usize = 8;
 
 /// Rows whose values also occur in raft entries. Each element is the row's index among the changes to [`Table::Data`],
 /// and the position in the entry at which the value ends.
@@ -39,7 +39,7 @@ pub fn resolve_hints<'a>(
     hints.retain_mut(|(index, source)| {
         last = last.filter(|(known, _)| *known == source.entry);
         let (_, entry) = *last.get_or_insert_with(|| (source.entry, source.entry(changes, &earlier)));
-        let value = rows.get_index(*index).and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= ROW_BYTES_MIN));
+        let value = rows.get_index(*index).and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= REFERENCED_ROW_BYTES_MIN));
         let exact =
             entry.zip(value).and_then(|(entry, row)| locate_value_end(&row[INLINE_PREFIX_BYTES..], entry, *source));
         exact.map(|exact| *source = exact).is_some()
@@ -53,8 +53,8 @@ pub fn resolve_hints<'a>(
 /// Returns the position in `entry` at which `tail` ends, searching a short distance back from the end of `command`.
 fn locate_value_end(tail: &[u8], entry: &[u8], command: EntryPosition) -> Option<EntryPosition> {
     let before = &entry[..entry.len().checked_sub(command.bytes_after as usize)?];
-    let end = tail.last_chunk::<MATCH_SUFFIX_BYTES>()?;
-    let more = before.windows(MATCH_SUFFIX_BYTES).rev().take(TRAILER_BYTES_MAX + 1).position(|bytes| bytes == end)?;
+    let end = tail.last_chunk::<VALUE_SEARCH_SUFFIX_BYTES>()?;
+    let more = before.windows(VALUE_SEARCH_SUFFIX_BYTES).rev().take(TRAILER_BYTES_MAX + 1).position(|bytes| bytes == end)?;
     let position = EntryPosition { bytes_after: command.bytes_after + more as u32, ..command };
     (position.referenced_bytes(entry, tail.len())? == tail).then_some(position)
 }

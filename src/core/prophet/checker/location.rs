@@ -28,7 +28,7 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckResult {
         CheckResult::NeedsOperator(OperatorDraft {
             add: Some(store),
             remove: Some(peer.replica),
-            ..OperatorDraft::new(OperatorKind::Location, reason)
+            ..OperatorDraft::new(OperatorKind::SpreadLocations, reason)
         })
     })
 }
@@ -38,11 +38,11 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckResult {
 fn better_store(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Option<(StoreId, usize)> {
     let shard = &heartbeat.route.shard;
     let others = || shard.peers.iter().filter(|other| other.replica != peer.replica).map(|other| other.store);
-    let current = cluster.isolation(peer.store, others());
+    let current = cluster.isolation_level(peer.store, others());
     if !cluster.may_improve_isolation(current, others()) {
         return None;
     }
     let store = cluster.select_store(shard, Some(peer.replica)).ok()?;
-    let gain = cluster.isolation(store, others()).checked_sub(current)?;
+    let gain = cluster.isolation_level(store, others()).checked_sub(current)?;
     (gain > 0).then_some((store, gain))
 }

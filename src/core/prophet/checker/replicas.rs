@@ -171,7 +171,7 @@ fn remove_quarantined_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Op
     let shard = &heartbeat.route.shard;
     let old = shard.voters().find(|peer| cluster.view.is_quarantined(shard.id, peer))?;
     if cluster.has_likely_target(shard)
-        || !cluster.can_replace_in_place(old.store)
+        || !cluster.can_replace_quarantined_replica(old.store)
         || !are_other_voters_healthy(cluster, heartbeat, old)
     {
         return None;
@@ -199,7 +199,7 @@ fn are_other_voters_healthy(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: 
 fn by_removal_cost(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
     let isolation = |peer: &Peer| {
         let others = heartbeat.route.shard.peers.iter().filter(|other| other.replica != peer.replica);
-        cluster.isolation(peer.store, others.map(|other| other.store))
+        cluster.isolation_level(peer.store, others.map(|other| other.store))
     };
     let leads = |peer: &Peer| heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica);
     let heavier = cluster.load_score(b.store).total_cmp(&cluster.load_score(a.store));

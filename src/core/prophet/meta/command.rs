@@ -60,7 +60,7 @@ pub enum Command {
     RemoveUser(String),
     /// Gives all members the same settings after a migration from data format 6. Ignored if the settings are already
     /// shared.
-    ShareSettings(Box<ClusterSettings>),
+    InitializeSharedSettings(Box<ClusterSettings>),
     /// Drops shards that were merged away from the metadata. Each is given with its first key.
     DropShards(Vec<(ShardId, Vec<u8>)>),
     /// Removes a member like [`Self::RemoveMember`], but allows its data directory to rejoin.

@@ -167,7 +167,7 @@ impl MetaMachine {
 
     /// Whether members may still have different settings. True from a format 6 migration until
     /// [`Command::ShareSettings`] is applied.
-    pub(super) fn has_local_settings(&self) -> bool {
+    pub(super) fn has_unshared_settings(&self) -> bool {
         self.has_local_settings
     }
 
@@ -232,7 +232,7 @@ impl MetaMachine {
 
     /// Returns the unfinished recoveries of shards that lost their quorum. A recovery is finished once a leader has
     /// reported each shard that it recreates.
-    pub fn recoveries(&self) -> impl Iterator<Item = &Recovery> {
+    pub fn unfinished_shard_recoveries(&self) -> impl Iterator<Item = &Recovery> {
         self.recoveries.values()
     }
 
@@ -298,13 +298,13 @@ impl Machine for MetaMachine {
                 }
                 Err(error) => Ok(Reply::Refused(error.to_string())),
             },
-            Command::ShareSettings(settings) if self.has_local_settings => {
+            Command::InitializeSharedSettings(settings) if self.has_local_settings => {
                 self.header.settings = *settings;
                 self.has_local_settings = false;
                 self.bump_policy_version();
-                self.delete_row(format6::LOCAL_SETTINGS_MARKER, 0, batch).map(|()| Reply::Done)
+                self.delete_row(format6::UNSYNCED_SETTINGS_KEY_PREFIX, 0, batch).map(|()| Reply::Done)
             }
-            Command::ShareSettings(_) => Ok(Reply::NoChange),
+            Command::InitializeSharedSettings(_) => Ok(Reply::NoChange),
             Command::RaiseGeneration(generation) => {
                 self.header.settings.first_generation = generation.max(self.header.settings.first_generation);
                 self.bump_policy_version();

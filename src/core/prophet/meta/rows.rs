@@ -8,7 +8,7 @@ use super::MetaMachine;
 use crate::{
     engine::{Batch, EngineError, Table},
     invariant::{self, invariant},
-    migrate::format6::LOCAL_SETTINGS_MARKER,
+    migrate::format6::UNSYNCED_SETTINGS_KEY_PREFIX,
     types::ShardId,
     wire::{MemberInfo, Recovery, StoreInfo, decode, encode},
 };
@@ -87,7 +87,7 @@ impl MetaMachine {
         rows.extend(self.last_backup.map(|time| (LAST_BACKUP, 0, encode(&time))));
         rows.extend(self.last_restore_point.map(|time| (LAST_RESTORE_POINT, 0, encode(&time))));
         if self.has_local_settings {
-            rows.push((LOCAL_SETTINGS_MARKER, 0, encode(&())));
+            rows.push((UNSYNCED_SETTINGS_KEY_PREFIX, 0, encode(&())));
         }
         rows.iter().map(|(kind, id, value)| row_hash(&row_key(*kind, *id), value)).fold(0, u64::wrapping_add)
     }
@@ -118,7 +118,7 @@ impl MetaMachine {
                 let recovery: Recovery = read(value)?;
                 self.recoveries.insert(recovery.shard, recovery);
             }
-            Some(&LOCAL_SETTINGS_MARKER) => self.has_local_settings = true,
+            Some(&UNSYNCED_SETTINGS_KEY_PREFIX) => self.has_local_settings = true,
             Some(&RESTORE) => self.restore_first_id = Some(read(value)?),
             Some(&LAST_BACKUP) => self.last_backup = Some(read(value)?),
             Some(&LAST_RESTORE_POINT) => self.last_restore_point = Some(read(value)?),

@@ -70,7 +70,7 @@ impl MetaMachine {
     }
 
     /// Returns the first key of `shard` if it was merged away, and `None` otherwise.
-    pub(in crate::prophet) fn dropped_start_key(&self, shard: ShardId) -> Option<&[u8]> {
+    pub(in crate::prophet) fn start_key_of_dropped_shard(&self, shard: ShardId) -> Option<&[u8]> {
         self.dropped_shards.get(&shard).map(Vec::as_slice)
     }
 

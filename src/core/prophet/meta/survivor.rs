@@ -7,18 +7,18 @@ use crate::{
     migrate,
     probe::probe,
     types::Layout,
-    wire::{ClusterKnowledge, MemberInfo, Policy, StoreInfo, StoreState},
+    wire::{ClusterKnowledge, MemberInfo, ClusterPolicy, StoreInfo, StoreState},
 };
 
 /// Number of ids to skip when one surviving member rebuilds Prophet after a quorum loss. More than the lost members can
 /// have allocated without the survivor's knowledge, so that no id is used twice.
-const IDS_SKIPPED: u64 = 1 << 32;
+const IDS_SKIPPED_AFTER_QUORUM_LOSS: u64 = 1 << 32;
 
 impl MetaMachine {
     /// Returns the state that administrators control: users, settings and draining stores.
-    pub(in crate::prophet) fn policy(&self) -> Policy {
+    pub(in crate::prophet) fn policy(&self) -> ClusterPolicy {
         let draining = self.stores.values().filter(|store| store.state == StoreState::Draining);
-        Policy {
+        ClusterPolicy {
             stamp: self.header.next_id,
             users: self.users.clone(),
             settings: self.header.settings.clone(),
@@ -49,7 +49,7 @@ impl MetaMachine {
     /// Whether Prophet has ever recovered from a quorum loss. If so, a shard descriptor may have missed any number of
     /// replica moves.
     pub(in crate::prophet) fn had_quorum_loss(&self) -> bool {
-        self.header.next_id >= IDS_SKIPPED
+        self.header.next_id >= IDS_SKIPPED_AFTER_QUORUM_LOSS
     }
 
     /// Makes `own` the only member, because the others are permanently lost. Also skips the ids that they may have
@@ -65,7 +65,7 @@ impl MetaMachine {
         for id in others {
             self.replace_member(id, batch)?;
         }
-        self.header.next_id += IDS_SKIPPED;
+        self.header.next_id += IDS_SKIPPED_AFTER_QUORUM_LOSS;
         // Verify the checksum explicitly. Recoveries and restores change the metadata outside of any command, so the
         // usual check after each command does not cover them.
         self.verify_checksum();
@@ -113,7 +113,7 @@ impl MetaMachine {
         shards.retain(|shard| current.binary_search(&shard.id).is_ok());
         probe!(Recovery, shards.len() > self.shards.len(), "a member of Prophet that goes on alone hears of a split");
         self.put_shards(shards, batch)?;
-        if let Some(Policy { stamp, users, settings, .. }) = policy {
+        if let Some(ClusterPolicy { stamp, users, settings, .. }) = policy {
             self.set_users(users, batch)?;
             self.header.settings = settings;
             self.header.next_id = self.header.next_id.max(stamp);

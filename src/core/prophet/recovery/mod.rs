@@ -68,7 +68,7 @@ impl Prophet {
         let is_confirmed = self.pending_recoveries().next().is_none();
         let last = self.leader.get_mut().replace_recovery_round(None).expect("the round was started above");
         self.report_stalled_recoveries(&last);
-        let RecoveryPlan { recoveries, blocked, without_quorum, gaps, is_done } = self.plan_recoveries(&last);
+        let RecoveryPlan { recoveries, blocked_shards: blocked, without_quorum, gaps, is_every_key_recovered: is_done } = self.plan_recoveries(&last);
         // Keep asking the stores whether they have data of the shards that are about to be recreated. A store that is
         // asked about a shard and lacks it ignores vote requests for that shard, so the old replicas cannot elect a
         // leader before the recovery is executed.
@@ -84,10 +84,10 @@ impl Prophet {
             queried_shards,
             gaps,
             pending_targets,
-            withheld: self.withheld_orders(),
+            withheld: self.withheld_recovery_orders(),
         };
         self.leader.get_mut().replace_recovery_round(Some(next));
-        self.leader.view_mut().blocked.extend(blocked);
+        self.leader.view_mut().blocked_repairs.extend(blocked);
         for recovery in recoveries {
             let shard = recovery.new_shards[0].id;
             let store = recovery.new_shards[0].peers[0].store;
@@ -102,7 +102,7 @@ impl Prophet {
         // shard with a quorum. A recovered replica applies its remaining log, which may split off a shard that Prophet
         // did not know of.
         if is_restoring && is_confirmed && is_done {
-            self.leader.get_mut().has_restored_shards = true;
+            self.leader.get_mut().has_recovered_all_shards = true;
             self.record_decision("every shard has been recovered after the restore from snapshots".into());
         }
         for store in lost.into_iter().filter(|_| is_confirmed && is_done) {
@@ -114,7 +114,7 @@ impl Prophet {
 
     /// Whether a restore is in progress and some shards may not have been recovered from their snapshots yet.
     pub(super) fn is_restoring(&self) -> bool {
-        self.meta().is_some_and(|meta| meta.is_restoring()) && !self.leader.get().has_restored_shards
+        self.meta().is_some_and(|meta| meta.is_restoring()) && !self.leader.get().has_recovered_all_shards
     }
 
     /// Completes the restore once all shards are fully replicated. Until then, new replicas may [fill the
@@ -205,7 +205,7 @@ impl Prophet {
         let Some(report) = self.leader.view().stores.get(&store).filter(|report| !report.quarantined.is_empty()) else {
             return false;
         };
-        let mut recoveries = self.meta().into_iter().flat_map(|meta| meta.recoveries());
+        let mut recoveries = self.meta().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
         recoveries.any(|recovery| {
             let is_unfinished =
                 recovery.new_shards.iter().any(|target| target.id == shard && !self.is_recovered(target));
@@ -220,13 +220,13 @@ impl Prophet {
     /// Returns the unfinished recoveries from a quorum loss: those that recreate a shard for which no leader has
     /// reported yet.
     fn pending_recoveries(&self) -> impl Iterator<Item = &Recovery> {
-        let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
+        let all = self.meta().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
         all.filter(|recovery| recovery.new_shards.iter().any(|target| !self.is_recovered(target)))
     }
 
     /// Returns the shards for which the stores must report whether they have data, so that Prophet can plan their
     /// recovery after a quorum loss.
-    pub(super) fn queried_shards(&self) -> Vec<ShardId> {
+    pub(super) fn shards_queried_for_recovery(&self) -> Vec<ShardId> {
         self.leader.get().recovery_round().map_or_else(Vec::new, |round| {
             let is_unfinished =
                 |shard: &ShardId| self.is_being_recovered(*shard) || !self.had_leader_since(*shard, round.started_at);
@@ -250,7 +250,7 @@ impl Prophet {
 
     /// Returns the recoveries that `store` must execute, each of which recreates shards that have lost their quorum.
     pub(super) fn recovery_orders_for(&self, store: StoreId) -> Vec<Recovery> {
-        let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
+        let all = self.meta().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
         let is_due =
             |shard: &Shard| shard.peer_on(store).is_some() && !self.is_recovered(shard) && !self.is_superseded(shard);
         let withheld = || self.leader.get().recovery_round().into_iter().flat_map(|round| &round.withheld);

@@ -20,13 +20,13 @@ use crate::{
 pub(super) struct RecoveryPlan {
     pub recoveries: Vec<Recovery>,
     /// Shards that cannot be recovered yet, with the reasons.
-    pub blocked: Vec<(ShardId, String)>,
+    pub blocked_shards: Vec<(ShardId, String)>,
     /// All shards that have lost their quorum.
     pub without_quorum: BTreeSet<ShardId>,
     /// Key ranges without a known shard, although every store has reported.
     pub gaps: Vec<KeyRange>,
     /// Whether every key is in a shard that has a quorum.
-    pub is_done: bool,
+    pub is_every_key_recovered: bool,
 }
 
 /// The state of a shard's left neighbour, which may have absorbed the shard in a merge that was never reported.
@@ -93,14 +93,14 @@ impl Prophet {
             let is_absorbed = left_neighbour == LeftNeighbour::QuorumLost
                 && self.lacks_replica_quorum(shard)
                 && !self.has_pending_recovery_from_restore(shard);
-            let is_merged = meta.dropped_start_key(shard.id).is_some() || is_absorbed;
+            let is_merged = meta.start_key_of_dropped_shard(shard.id).is_some() || is_absorbed;
             if self.has_surviving_quorum(shard) && !needs_replan(shard) && !is_merged {
                 previous = LeftNeighbour::NoLeader;
                 if self.may_have_stale_peers(shard.id) {
-                    plan.blocked.push((shard.id, "no leader has reported it since Prophet's recovery".into()));
+                    plan.blocked_shards.push((shard.id, "no leader has reported it since Prophet's recovery".into()));
                     undecided.push(shard.range.clone());
                 } else if left_neighbour == LeftNeighbour::QuorumLost {
-                    plan.blocked.push((shard.id, "no leader reports it, and a lost shard may have absorbed it".into()));
+                    plan.blocked_shards.push((shard.id, "no leader reports it, and a lost shard may have absorbed it".into()));
                 }
                 continue;
             }
@@ -109,12 +109,12 @@ impl Prophet {
             if left_neighbour == LeftNeighbour::NoLeader {
                 let reason =
                     "its majority is lost, and the shard before it, which may have absorbed it, has no leader yet";
-                plan.blocked.push((shard.id, reason.into()));
+                plan.blocked_shards.push((shard.id, reason.into()));
                 continue;
             }
             let best = most_up_to_date(reports.iter().copied().filter(|(_, replica)| replica.shard.id == shard.id));
             if let Some(reason) = self.recovery_blocker(shard, best.is_some(), &silent, &reported) {
-                plan.blocked.push((shard.id, format!("its majority is lost, and {reason}")));
+                plan.blocked_shards.push((shard.id, format!("its majority is lost, and {reason}")));
                 if best.is_none() {
                     undecided.push(shard.range.clone());
                 }
@@ -127,18 +127,18 @@ impl Prophet {
                 None => without_data.push_back(shard.clone()),
             }
         }
-        plan.is_done = without_quorum.is_empty() && plan.blocked.is_empty() && gaps.is_empty();
+        plan.is_every_key_recovered = without_quorum.is_empty() && plan.blocked_shards.is_empty() && gaps.is_empty();
         plan.without_quorum = without_quorum.clone();
         // Start no recovery until the stores have been asked about every blocked shard. Only their responses show
         // whether such a shard has lost its quorum too, and a recovery releases key ranges whose rows that shard may
         // need.
         if plan
-            .blocked
+            .blocked_shards
             .iter()
             .any(|(shard, _)| !without_quorum.contains(shard) && !round.queried_shards.contains(shard))
         {
             let waiting = drafts.iter().flat_map(|draft: &RecoveryDraft| &draft.shards).chain(&without_data);
-            plan.blocked.extend(
+            plan.blocked_shards.extend(
                 waiting.map(|shard| {
                     (shard.id, "its majority is lost, and the stores are being asked for its data".into())
                 }),
@@ -177,7 +177,7 @@ impl Prophet {
                 if !shard.peers.is_empty() {
                     let reason =
                         format!("{} has its rows in a replica that has yet to catch up", self.store_name(*store));
-                    plan.blocked.push((shard.id, format!("its majority is lost, and {reason}")));
+                    plan.blocked_shards.push((shard.id, format!("its majority is lost, and {reason}")));
                 }
                 undecided.push(shard.range);
                 continue;
@@ -208,7 +208,7 @@ impl Prophet {
         let needed = reports.iter().map(|(_, replica)| *replica).filter(has_undecided_rows);
         // Do not recover from a replica that a blocked shard may still need. A recovery destroys its source replica,
         // and keeps the remaining rows only as an orphaned range, without the raft log.
-        let waiting = plan.blocked.iter().map(|(shard, _)| *shard);
+        let waiting = plan.blocked_shards.iter().map(|(shard, _)| *shard);
         let needed: BTreeSet<_> = needed.map(|replica| replica.shard.id).chain(waiting).collect();
         drafts.retain(|draft| !needed.contains(&draft.source.shard.id));
         let drafts = drafts.into_iter().rev().map(|draft| (draft.store, Some(draft.source), draft.shards));
@@ -263,7 +263,7 @@ impl Prophet {
         // version is reused. A restore from a backup may have raised the generation without a quorum loss, so start
         // from at least `first_generation`.
         let epoch = epoch.with_min_quorum_losses(meta.settings().first_generation).after_quorum_loss();
-        let is_new = old.peers.is_empty() || meta.dropped_start_key(old.id).is_some();
+        let is_new = old.peers.is_empty() || meta.start_key_of_dropped_shard(old.id).is_some();
         let id = if is_new { ShardId(self.leader.get_mut().allocate_ids(1)?) } else { old.id };
         let peer = Peer { replica: ReplicaId(self.leader.get_mut().allocate_ids(1)?), store, role: PeerRole::Voter };
         Some(Shard { id, epoch, peers: vec![peer], ..old })

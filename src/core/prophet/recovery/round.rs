@@ -20,12 +20,12 @@ pub(in crate::prophet) struct RecoveryRound {
     pub pending_targets: Vec<Shard>,
     /// Recoveries that are not sent to their stores in this round, because the shards that they would recreate overlap
     /// a shard that has a leader.
-    pub withheld: Vec<WithheldOrder>,
+    pub withheld: Vec<WithheldRecoveryOrder>,
 }
 
 /// A planned shard recovery that is not sent to its store. It was planned from a descriptor that predates a split, and
 /// so covers the keys of a split-off shard whose leader has reported since.
-pub(in crate::prophet) struct WithheldOrder {
+pub(in crate::prophet) struct WithheldRecoveryOrder {
     pub order: Recovery,
     /// The shards that the recovery would recreate, each trimmed to end where a split-off shard begins.
     pub trimmed_shards: Vec<Shard>,

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::round::{RecoveryRound, WithheldOrder};
+use super::round::{RecoveryRound, WithheldRecoveryOrder};
 use crate::{
     prophet::Prophet,
     types::{KeyRange, Shard},
@@ -16,7 +16,7 @@ use crate::{
 impl Prophet {
     /// Returns the pending shard recoveries that must not be sent to their stores, because they cover the first key of
     /// another shard that has reported a leader.
-    pub(super) fn withheld_orders(&self) -> Vec<WithheldOrder> {
+    pub(super) fn withheld_recovery_orders(&self) -> Vec<WithheldRecoveryOrder> {
         let starts: BTreeSet<_> =
             self.leader.view().shards.values().map(|heartbeat| &heartbeat.route.shard.range.start).collect();
         let trim = |target: &Shard| {
@@ -26,11 +26,11 @@ impl Prophet {
             Shard { range: KeyRange { start: start.clone(), end: end.clone() }, ..target.clone() }
         };
         self.pending_recoveries()
-            .map(|order| WithheldOrder {
+            .map(|order| WithheldRecoveryOrder {
                 order: order.clone(),
                 trimmed_shards: order.new_shards.iter().map(trim).collect(),
             })
-            .filter(|WithheldOrder { order, trimmed_shards }| order.new_shards != *trimmed_shards)
+            .filter(|WithheldRecoveryOrder { order, trimmed_shards }| order.new_shards != *trimmed_shards)
             .collect()
     }
 
@@ -80,7 +80,7 @@ impl Prophet {
                 "its majority is lost, and {} has not carried out the recovery; start that node, or look into its log",
                 self.store_name(store)
             );
-            if self.leader.view_mut().blocked.insert(shard, reason.clone()).as_ref() != Some(&reason) {
+            if self.leader.view_mut().blocked_repairs.insert(shard, reason.clone()).as_ref() != Some(&reason) {
                 self.record_decision(format!("{shard} waits: {reason}"));
             }
         }

@@ -54,7 +54,7 @@ impl TargetCandidates {
     /// qualifies, so one candidate per zone suffices.
     pub fn for_shard(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat, source: StoreId) -> &[TargetStore] {
         &self.by_label_depth
-            [cluster.location_labels().len() - cluster.isolation(source, other_stores(heartbeat, source))]
+            [cluster.location_labels().len() - cluster.isolation_level(source, other_stores(heartbeat, source))]
     }
 
     /// Returns the lowest load of any candidate, or `None` if there are no candidates.

@@ -67,7 +67,7 @@ fn balance_leader_counts(
     counts: &BTreeMap<StoreId, f64>,
     scan: &mut StoreScan,
 ) -> Option<(ShardId, OperatorDraft)> {
-    let gap = tolerated_gap(counts);
+    let gap = tolerated_leader_count_gap(counts);
     let least = counts.values().copied().min_by(f64::total_cmp)?;
     let mut sources: Vec<_> = counts.iter().filter(|(_, source_count)| **source_count - least > gap).collect();
     sources.sort_by(|a, b| b.1.total_cmp(a.1).then(a.0.cmp(b.0)));
@@ -106,7 +106,7 @@ fn pick_transfer_from(
 }
 
 /// Returns the tolerated difference in leader count between two stores.
-fn tolerated_gap(counts: &BTreeMap<StoreId, f64>) -> f64 {
+fn tolerated_leader_count_gap(counts: &BTreeMap<StoreId, f64>) -> f64 {
     let average = counts.values().sum::<f64>() / counts.len().max(1) as f64;
     (average * BALANCE_TOLERANCE).max(1.0)
 }
@@ -114,7 +114,7 @@ fn tolerated_gap(counts: &BTreeMap<StoreId, f64>) -> f64 {
 /// Explains why balancing does not move the shard's leader.
 pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
     let counts = leader_counts(cluster);
-    let gap = tolerated_gap(&counts);
+    let gap = tolerated_leader_count_gap(&counts);
     let Some(leader) = heartbeat.route.leader else { return "it has no leader".into() };
     let Some(source_count) = counts.get(&leader.store) else { return format!("{} is not in use", leader.store) };
     if cluster.view.traffic.is_busy(heartbeat.route.shard.id) {

@@ -81,8 +81,8 @@ fn move_blocker(
     if let Some(reason) = cluster.placement_blocker(&heartbeat.route.shard, target) {
         return Some(reason);
     }
-    if cluster.isolation(target, other_stores(heartbeat, source))
-        < cluster.isolation(source, other_stores(heartbeat, source))
+    if cluster.isolation_level(target, other_stores(heartbeat, source))
+        < cluster.isolation_level(source, other_stores(heartbeat, source))
     {
         return Some(format!("on {target} its replicas would be less far apart than with {source}"));
     }

@@ -14,7 +14,7 @@ const SCANNED_REPLICAS_MAX: u64 = 20_000;
 #[derive(Clone, Debug, Default)]
 pub struct StoreScan {
     /// Stores that earlier rounds scanned without finding a move.
-    exhausted_stores: BTreeSet<StoreId>,
+    stores_without_moves: BTreeSet<StoreId>,
     scanned_replicas: u64,
 }
 
@@ -34,11 +34,11 @@ impl StoreScan {
     ) -> Option<T> {
         let mut exhausted = BTreeSet::new();
         for (store, replicas) in stores {
-            if self.exhausted_stores.contains(&store) {
+            if self.stores_without_moves.contains(&store) {
                 continue;
             }
             if self.scanned_replicas >= SCANNED_REPLICAS_MAX {
-                self.exhausted_stores.append(&mut exhausted);
+                self.stores_without_moves.append(&mut exhausted);
                 return None;
             }
             let found = find_move(store);
@@ -48,7 +48,7 @@ impl StoreScan {
             self.scanned_replicas += replicas;
             exhausted.insert(store);
         }
-        self.exhausted_stores.clear();
+        self.stores_without_moves.clear();
         None
     }
 }

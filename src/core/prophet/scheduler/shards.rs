@@ -23,14 +23,14 @@ use crate::{
 /// Number of further shards on the source store to compare after the first possible move is found.
 const COMPARED_SHARDS: Threshold<usize> = threshold!("compared-shards", 256);
 /// Maximum number of target stores to compare for each shard.
-const COMPARED_TARGETS: usize = 8;
+const COMPARED_TARGET_STORES_MAX: usize = 8;
 
 /// The load thresholds that determine which moves are allowed.
 #[derive(Clone, Copy)]
 struct LoadThresholds {
     average: f64,
     /// The tolerated difference in load between two stores.
-    gap: f64,
+    tolerated_difference: f64,
 }
 
 /// A candidate move of one replica.
@@ -53,11 +53,11 @@ impl ReplicaMove {
 pub fn schedule(cluster: &Cluster, scan: &mut StoreScan) -> Option<(ShardId, OperatorDraft)> {
     let (stores, thresholds) = store_loads(cluster);
     let (_, highest) = *stores.first()?;
-    let light = stores.iter().rev().copied().take_while(|(_, load)| highest - load > thresholds.gap);
+    let light = stores.iter().rev().copied().take_while(|(_, load)| highest - load > thresholds.tolerated_difference);
     let candidates =
         TargetCandidates::new(cluster, light.filter(|(store, _)| cluster.target_blocker(*store).is_none()));
     let least = candidates.lowest_load()?;
-    let sources = stores.iter().take_while(|(_, load)| load - least > thresholds.gap);
+    let sources = stores.iter().take_while(|(_, load)| load - least > thresholds.tolerated_difference);
     let sources = sources.map(|(store, _)| (*store, cluster.view.load(*store).replicas));
     let gain_min = if must_finish_started_moves(cluster, &stores, thresholds.average) { 0 } else { i64::MIN };
     scan.find(sources, |source| pick_move_from(cluster, source, &candidates, thresholds, gain_min))
@@ -126,7 +126,7 @@ fn best_move(
     (source, load): (StoreId, f64),
     others: &[StoreId],
     candidates: &TargetCandidates,
-    LoadThresholds { average, gap }: LoadThresholds,
+    LoadThresholds { average, tolerated_difference: gap }: LoadThresholds,
 ) -> Option<ReplicaMove> {
     let weight = cluster.replica_weight(heartbeat.size);
     let lower =
@@ -137,7 +137,7 @@ fn best_move(
     let lowest = allowed.next()?;
     // Skip targets that would end up above the average load, since they would have to give a replica away again.
     let further = allowed
-        .take(COMPARED_TARGETS - 1)
+        .take(COMPARED_TARGET_STORES_MAX - 1)
         .take_while(|target| target.load + weight / cluster.view.capacity_share(target.store) <= average);
     let affinity = |store| cluster.view.copysets.affinity(store, others);
     let source_affinity = affinity(source);
@@ -156,12 +156,12 @@ fn store_loads(cluster: &Cluster) -> (Vec<(StoreId, f64)>, LoadThresholds) {
     let shares: f64 = stores.iter().map(|(store, _)| cluster.view.capacity_share(*store)).sum();
     let loads: f64 = stores.iter().map(|(store, score)| score * cluster.view.capacity_share(*store)).sum();
     let average = if stores.is_empty() { 0.0 } else { loads / shares };
-    (stores, LoadThresholds { average, gap: (average * BALANCE_TOLERANCE).max(1.0) })
+    (stores, LoadThresholds { average, tolerated_difference: (average * BALANCE_TOLERANCE).max(1.0) })
 }
 
 /// Explains why balancing does not move any replica of a healthy shard.
 pub fn explain_no_move(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
-    let (stores, LoadThresholds { gap, .. }) = store_loads(cluster);
+    let (stores, LoadThresholds { tolerated_difference: gap, .. }) = store_loads(cluster);
     let sources = || stores.iter().filter(|(store, _)| heartbeat.route.shard.peer_on(*store).is_some());
     let candidates = || stores.iter().rev().filter(|(store, _)| heartbeat.route.shard.peer_on(*store).is_none());
     let uneven = sources().flat_map(|source| candidates().map(move |target| (source, target)));

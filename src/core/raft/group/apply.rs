@@ -29,17 +29,17 @@ impl<M: Machine> Group<M> {
             // Block on the disk instead of deferring the entry after a cache miss, if there will be no second attempt.
             // The store's permission to take over a merged key range, and the retry after a corrupt value, are valid
             // for one attempt only. A recovery from quorum loss must apply its whole log in one ready cycle.
-            let must_block = is_granted || stall.is_some() || self.has_left;
+            let must_block = is_granted || stall.is_some() || self.has_left_group;
             let mode = if must_block { BlockingMode::Blocking } else { self.apply_queue.blocking_mode() };
             let applied = mode.run(|| {
-                self.discard_row(stall.as_deref(), batch)?;
+                self.discard_corrupt_row(stall.as_deref(), batch)?;
                 self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)
             });
             if let Err(error) = applied {
                 let is_cold = matches!(error, EngineError::NotCached(_));
                 match error {
                     EngineError::NotCached(miss) => self.apply_queue.wait_for_row(miss),
-                    EngineError::CorruptValue(key) => self.apply_queue.stall_at(key, stall.take()),
+                    EngineError::CorruptValue(key) => self.apply_queue.stall_on_corrupt_value(key, stall.take()),
                     error => return Err(error),
                 }
                 // Entries are applied atomically, so roll back the commands of this entry that already ran.
@@ -88,7 +88,7 @@ impl<M: Machine> Group<M> {
             bytes => format6::decode(bytes)?,
         };
         if let [command] = commands[..]
-            && let Some(claim) = machine.claimed_shard(command).filter(|_| !is_granted)
+            && let Some(claim) = machine.shard_taken_over_by(command).filter(|_| !is_granted)
         {
             self.apply_queue.wait_for_range_claim(claim);
             return Ok(());
@@ -125,7 +125,7 @@ impl<M: Machine> Group<M> {
             // Report no row changes for commands of data format 6: their values all have the same version, so the
             // simulator's model cannot track them.
             let mut steps = BTreeMap::new();
-            for change in machine.take_changes().filter(|_| self.has_observer && !is_format6) {
+            for change in machine.take_changes().filter(|_| self.is_observed_by_simulator && !is_format6) {
                 let step = *steps.entry(change.key.clone()).and_modify(|step| *step += 1).or_insert(0);
                 out.trace_events.push(TraceEvent::RowChanged { shard, replica, index, command, step, change });
             }
@@ -144,8 +144,8 @@ impl<M: Machine> Group<M> {
         // applies plain writes as fast as it receives them.
         let extra_bytes = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
         self.apply_queue.count_row_reads(extra_bytes);
-        if machine.take_has_timestamp() {
-            out.last_timestamped = Some(TimestampedEntry { index: entry.index, term: entry.term, is_snapshot: false });
+        if machine.take_applied_timestamp_flag() {
+            out.last_timestamped_entry = Some(TimestampedEntry { index: entry.index, term: entry.term, is_snapshot: false });
         }
         let events = machine.take_events();
         if !events.is_empty() && self.raft.state == StateRole::Leader {
@@ -159,13 +159,13 @@ impl<M: Machine> Group<M> {
         self.apply_state.rolling_hash = extend_rolling_hash(self.apply_state.rolling_hash, entry);
         self.apply_state.machine = machine.encode_metadata().into();
         self.hashes.record(entry.index, || machine.data_hash());
-        out.trace_events.push(TraceEvent::Applied {
+        out.trace_events.push(TraceEvent::EntryApplied {
             shard: self.shard,
             replica: self.apply_state.replica,
             index: entry.index,
             term: entry.term,
             rolling_hash: self.apply_state.rolling_hash,
-            data_hash: if self.has_observer { machine.data_hash() } else { 0 },
+            data_hash: if self.is_observed_by_simulator { machine.data_hash() } else { 0 },
         });
         if is_change {
             self.has_new_follower = true;

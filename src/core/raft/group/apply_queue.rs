@@ -22,19 +22,19 @@ pub(super) struct ApplyQueue {
     /// The entries to apply: those deferred by the last ready cycle, followed by those committed since.
     entries: Vec<Entry>,
     /// The remaining bytes of existing rows that this ready cycle's entries may read, in addition to their own size.
-    row_bytes_left: u64,
+    row_read_bytes_left: u64,
     /// Whether the last ready cycle deferred so many entries that a follower must stop accepting new ones.
     has_backlog: bool,
     /// The shard whose key range the next entry would take over, as in a merge, until the store confirms that the range
     /// is free.
-    range_claim: Option<Box<Shard>>,
+    shard_awaiting_free_range: Option<Box<Shard>>,
     /// Whether the store has confirmed that the key range which the next entry takes over is free. Valid for the
     /// group's next ready cycle only.
     is_range_claim_granted: bool,
     stall: Option<Box<CorruptValueStall>>,
     /// Whether entries that need uncached rows are deferred while the store prefetches them. Otherwise applying blocks
     /// on the disk.
-    defers_cold_entries: bool,
+    defers_entries_on_cache_miss: bool,
     row_prefetch: RowPrefetch,
     /// The number of cache misses that the next entry has had.
     cache_misses: u8,
@@ -56,7 +56,7 @@ pub(crate) enum PrefetchOutcome {
 enum RowPrefetch {
     Idle,
     /// The next entry had this cache miss, which the store has not taken for prefetching yet.
-    Missed(Box<CacheMiss>),
+    CacheMissed(Box<CacheMiss>),
     Reading,
 }
 
@@ -71,15 +71,15 @@ pub(super) struct CorruptValueStall {
     /// Whether the replica keeps appending despite a backlog of unapplied entries. It must if all copies of a value are
     /// lost, because the command that deletes that key comes later in the leader's log and may need this replica for a
     /// quorum.
-    awaits_deletion: bool,
+    awaits_lost_key_deletion: bool,
     /// Whether the next attempt must first remove the corrupt row.
-    must_discard: bool,
+    must_discard_corrupt_row: bool,
 }
 
 impl CorruptValueStall {
     /// Returns the key whose row must be removed before the entry is retried, if any.
     pub fn key_to_discard(&self) -> Option<&Bytes> {
-        self.must_discard.then_some(&self.key)
+        self.must_discard_corrupt_row.then_some(&self.key)
     }
 }
 
@@ -87,12 +87,12 @@ impl ApplyQueue {
     pub fn new() -> ApplyQueue {
         ApplyQueue {
             entries: Vec::new(),
-            row_bytes_left: u64::MAX,
+            row_read_bytes_left: u64::MAX,
             has_backlog: false,
-            range_claim: None,
+            shard_awaiting_free_range: None,
             is_range_claim_granted: false,
             stall: None,
-            defers_cold_entries: false,
+            defers_entries_on_cache_miss: false,
             row_prefetch: RowPrefetch::Idle,
             cache_misses: 0,
             prefetch_window: PREFETCH_WINDOW_MAX,
@@ -119,19 +119,19 @@ impl ApplyQueue {
     /// a value.
     #[inline]
     fn waits_for_store(&self) -> bool {
-        self.range_claim.is_some() || self.is_cold() || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
+        self.shard_awaiting_free_range.is_some() || self.is_cold() || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
     }
 
     /// Returns whether this ready cycle must stop applying entries.
     #[inline]
     pub fn is_blocked(&self) -> bool {
-        self.row_bytes_left == 0 || self.waits_for_store()
+        self.row_read_bytes_left == 0 || self.waits_for_store()
     }
 
     /// Returns whether the entry that was just attempted remains unapplied.
     #[inline]
     pub fn has_deferred_entry(&self) -> bool {
-        self.range_claim.is_some() || self.is_cold() || self.stall.is_some()
+        self.shard_awaiting_free_range.is_some() || self.is_cold() || self.stall.is_some()
     }
 
     #[inline]
@@ -163,9 +163,9 @@ impl ApplyQueue {
     }
 
     /// Drops the first `covered` entries, which a snapshot has replaced, and clears whatever they were waiting for.
-    pub fn skip(&mut self, covered: usize) {
+    pub fn drop_covered_entries(&mut self, covered: usize) {
         self.entries.drain(..covered);
-        (self.range_claim, self.stall, self.row_prefetch) = (None, None, RowPrefetch::Idle);
+        (self.shard_awaiting_free_range, self.stall, self.row_prefetch) = (None, None, RowPrefetch::Idle);
     }
 
     /// Returns whether a follower must drop incoming entries, which would otherwise pile up in memory. The leader
@@ -173,36 +173,36 @@ impl ApplyQueue {
     #[inline]
     pub fn drops_new_entries(&self) -> bool {
         match &self.stall {
-            Some(stall) => stall.needs_snapshot || self.has_backlog && !stall.awaits_deletion,
+            Some(stall) => stall.needs_snapshot || self.has_backlog && !stall.awaits_lost_key_deletion,
             None => self.has_backlog,
         }
     }
 
     #[inline]
     pub fn row_bytes_left(&self) -> u64 {
-        self.row_bytes_left
+        self.row_read_bytes_left
     }
 
     #[inline]
     pub fn limit_row_reads(&mut self, bytes: u64) {
-        self.row_bytes_left = bytes;
+        self.row_read_bytes_left = bytes;
     }
 
     #[inline]
     pub fn count_row_reads(&mut self, bytes: u64) {
-        self.row_bytes_left = self.row_bytes_left.saturating_sub(bytes);
+        self.row_read_bytes_left = self.row_read_bytes_left.saturating_sub(bytes);
     }
 }
 
 /// Prefetching of uncached rows.
 impl ApplyQueue {
     #[inline]
-    pub fn enable_cold_deferral(&mut self) {
-        self.defers_cold_entries = true;
+    pub fn enable_deferring_cold_entries(&mut self) {
+        self.defers_entries_on_cache_miss = true;
     }
 
     pub fn defers_cold_entries(&self) -> bool {
-        self.defers_cold_entries
+        self.defers_entries_on_cache_miss
     }
 
     #[inline]
@@ -218,7 +218,7 @@ impl ApplyQueue {
     /// Returns the blocking mode for the reads that the next entry makes.
     #[inline]
     pub fn blocking_mode(&self) -> BlockingMode {
-        if self.defers_cold_entries && self.cache_misses < CACHE_MISSES_MAX {
+        if self.defers_entries_on_cache_miss && self.cache_misses < CACHE_MISSES_MAX {
             BlockingMode::NonBlocking
         } else {
             BlockingMode::Blocking
@@ -234,7 +234,7 @@ impl ApplyQueue {
     #[cold]
     pub fn wait_for_row(&mut self, miss: Box<CacheMiss>) {
         probe!(Raft, "an entry is put off until its cold rows are read");
-        self.row_prefetch = RowPrefetch::Missed(miss);
+        self.row_prefetch = RowPrefetch::CacheMissed(miss);
         // Shrink the window on repeated misses. A prefetch larger than the caches evicts its own first rows, and every
         // entry of a backlog would repeat it.
         self.prefetch_window = if self.cache_misses == 0 {
@@ -247,8 +247,8 @@ impl ApplyQueue {
 
     #[inline]
     pub fn take_cache_miss(&mut self) -> Option<Box<CacheMiss>> {
-        let RowPrefetch::Missed(_) = self.row_prefetch else { return None };
-        let RowPrefetch::Missed(miss) = std::mem::replace(&mut self.row_prefetch, RowPrefetch::Reading) else {
+        let RowPrefetch::CacheMissed(_) = self.row_prefetch else { return None };
+        let RowPrefetch::CacheMissed(miss) = std::mem::replace(&mut self.row_prefetch, RowPrefetch::Reading) else {
             return None;
         };
         Some(miss)
@@ -269,16 +269,16 @@ impl ApplyQueue {
 /// Entries that take over the key range of another shard, as a merge does.
 impl ApplyQueue {
     #[inline]
-    pub fn range_claim(&self) -> Option<&Shard> {
-        self.range_claim.as_deref()
+    pub fn pending_range_takeover(&self) -> Option<&Shard> {
+        self.shard_awaiting_free_range.as_deref()
     }
 
     pub fn wait_for_range_claim(&mut self, claim: Shard) {
-        self.range_claim = Some(Box::new(claim));
+        self.shard_awaiting_free_range = Some(Box::new(claim));
     }
 
     pub fn grant_range_claim(&mut self) {
-        self.is_range_claim_granted = self.range_claim.take().is_some();
+        self.is_range_claim_granted = self.shard_awaiting_free_range.take().is_some();
     }
 }
 
@@ -288,11 +288,11 @@ impl ApplyQueue {
     /// Stalls the queue because the current entry needs the corrupt value of `key`. `earlier` is the previous stall, if
     /// this attempt was a retry.
     #[cold]
-    pub fn stall_at(&mut self, key: Bytes, earlier: Option<Box<CorruptValueStall>>) {
+    pub fn stall_on_corrupt_value(&mut self, key: Bytes, earlier: Option<Box<CorruptValueStall>>) {
         probe!(Corruption, "a replica stalls at an entry that needs a damaged value");
         let needs_snapshot = earlier.is_some_and(|earlier| earlier.key == key && earlier.needs_snapshot);
         let stall =
-            CorruptValueStall { key, may_retry: false, needs_snapshot, awaits_deletion: false, must_discard: false };
+            CorruptValueStall { key, may_retry: false, needs_snapshot, awaits_lost_key_deletion: false, must_discard_corrupt_row: false };
         self.stall = Some(Box::new(stall));
     }
 
@@ -319,20 +319,20 @@ impl ApplyQueue {
 
     pub fn set_awaits_deletion(&mut self, awaits_deletion: bool) {
         if let Some(stall) = &mut self.stall {
-            stall.awaits_deletion = awaits_deletion;
+            stall.awaits_lost_key_deletion = awaits_deletion;
         }
     }
 
-    pub fn retry(&mut self) {
+    pub fn allow_stall_retry(&mut self) {
         if let Some(stall) = &mut self.stall {
             stall.may_retry = true;
         }
     }
 
     /// Schedules a retry that first removes the corrupt row.
-    pub fn retry_without_row(&mut self) {
+    pub fn retry_without_corrupt_row(&mut self) {
         if let Some(stall) = &mut self.stall {
-            (stall.may_retry, stall.must_discard) = (true, true);
+            (stall.may_retry, stall.must_discard_corrupt_row) = (true, true);
         }
     }
 }

@@ -22,7 +22,7 @@ impl<M: Machine> Group<M> {
     /// [`Self::retry_after_prefetch`] instead of blocking on the disk.
     #[inline]
     pub(crate) fn enable_cold_deferral(&mut self) {
-        self.apply_queue.enable_cold_deferral();
+        self.apply_queue.enable_deferring_cold_entries();
     }
 
     /// Takes the cache miss that deferred the next entry in this ready cycle. Also returns the payloads of the upcoming
@@ -79,13 +79,13 @@ impl<M: Machine> Group<M> {
     /// until [`Self::resume_read`] or a role change. Returns false, and does not park the read, on a candidate: it can
     /// serve [stale reads](Self::read_applied), but must have no pending reads during an election.
     pub(crate) fn park_read(&mut self, token: Token) -> bool {
-        matches!(self.raft.state, StateRole::Leader | StateRole::Follower) && self.reads.parked.insert(token)
+        matches!(self.raft.state, StateRole::Leader | StateRole::Follower) && self.reads.waiting_for_disk.insert(token)
     }
 
     /// Removes a read that was waiting for its rows to be read from disk. Returns false if the read was already
     /// aborted.
     pub(crate) fn drop_read(&mut self, token: Token) -> bool {
-        self.reads.parked.remove(&token)
+        self.reads.waiting_for_disk.remove(&token)
     }
 
     /// Makes a later ready cycle return a read that was waiting for its rows to be read from disk. Its read index is

@@ -7,7 +7,7 @@ const LEADER_RETENTION_FACTOR: u64 = 4;
 /// The minimum number of applied entries to retain when the log is over its byte limit.
 const RETAINED_ENTRIES_MIN: u64 = 4;
 /// The number of election timeouts that a follower has after a snapshot to fetch the entries written in the meantime.
-const CATCH_UP_TIMEOUTS: u64 = 10;
+const CATCH_UP_ELECTION_TIMEOUTS: u64 = 10;
 
 impl<M: Machine> Group<M> {
     /// Removes entries that were applied in an earlier batch. A leader retains those that a follower still needs, up to
@@ -17,7 +17,7 @@ impl<M: Machine> Group<M> {
         let retention_index = self.snapshot_retention_index();
         let log = self.raft.store();
         if !self.apply_state.is_initialised()
-            || retention_index.is_some_and(|retention_index| retention_index <= log.truncated())
+            || retention_index.is_some_and(|retention_index| retention_index <= log.truncated_index())
         {
             return false;
         }
@@ -29,7 +29,7 @@ impl<M: Machine> Group<M> {
             // that such a follower needs no compacted entries.
             let window = self.compaction_limit(applied, LEADER_RETENTION_FACTOR);
             let is_waited_for = |(id, progress): &(&u64, &raft::Progress)| {
-                progress.matched.max(log.truncated()) >= window || self.is_catching_up(**id, progress)
+                progress.matched.max(log.truncated_index()) >= window || self.is_catching_up(**id, progress)
             };
             let waited_for = self.raft.prs().iter().filter(is_waited_for).map(|(_, progress)| progress.matched);
             to = waited_for.chain(retention_index).fold(to, u64::min);
@@ -41,17 +41,17 @@ impl<M: Machine> Group<M> {
         }
         let keep = self.config.compact_threshold.max(1);
         let is_long = log.bytes() > self.config.compact_bytes.min(budget);
-        let is_due = to >= log.truncated() + if is_long { 1 } else { keep };
+        let is_due = to >= log.truncated_index() + if is_long { 1 } else { keep };
         // A ready cycle that applies entries writes the apply state anyway, so it is cheap to remove even a single
         // entry that no replica needs.
         let unneeded = self
             .fully_replicated_index()
             .min(applied)
-            .min(self.apply_state.applied.saturating_sub(self.config.keep_replicated));
-        let is_cheap = self.apply_state.applied > applied_in_view && unneeded > log.truncated();
+            .min(self.apply_state.applied.saturating_sub(self.config.replicated_entries_to_keep));
+        let is_cheap = self.apply_state.applied > applied_in_view && unneeded > log.truncated_index();
         let Some(to) = is_due.then_some(to).max(is_cheap.then_some(unneeded)) else { return false };
         self.raft.mut_store().truncate(to, batch);
-        self.apply_state.truncated = to;
+        self.apply_state.truncated_index = to;
         self.apply_state.truncated_term =
             raft::Storage::term(self.raft.store(), to).expect("the truncation point has a term");
         true
@@ -98,9 +98,9 @@ impl<M: Machine> Group<M> {
             self.peers.clear_log_retention();
             return None;
         }
-        let until = self.ticks + CATCH_UP_TIMEOUTS * self.config.election_ticks as u64;
+        let until = self.ticks + CATCH_UP_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
         // Ignore followers that already need a compacted entry, because they need another snapshot anyway.
-        let truncated = self.raft.store().truncated();
+        let truncated = self.raft.store().truncated_index();
         let mut retention_index = None;
         for (id, progress) in self.raft.prs().iter() {
             let from = if progress.state == raft::ProgressState::Snapshot {

@@ -20,7 +20,7 @@ impl<M: Machine> Group<M> {
     /// Lets reads be confirmed with [`Confirmation`] messages between stores, instead of ReadIndex rounds of raft-rs.
     /// Only shards enable this, because Prophet's members do not respond to these messages.
     pub(crate) fn allow_direct_reads(&mut self) {
-        self.reads.allows_direct = true;
+        self.reads.allows_direct_confirmation = true;
     }
 
     /// Returns whether this replica and `others` form a quorum of the voters.
@@ -35,7 +35,7 @@ impl<M: Machine> Group<M> {
         let raft = &self.raft;
         let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
         planted!(ConfirmTooSoon, let is_steady = true);
-        let is_fenced = self.read_fence.needs_advance || self.read_fence.index > raft.raft_log.committed;
+        let is_fenced = self.read_fence.needs_advance || self.read_fence.read_index_min > raft.raft_log.committed;
         (self.is_leader() && is_steady && !self.is_transferring() && !is_fenced).then_some(raft.raft_log.committed)
     }
 
@@ -68,7 +68,7 @@ impl<M: Machine> Group<M> {
         }
         let from = self.apply_state.replica;
         let raft = &self.raft;
-        let round = (self.incarnation, self.reads.start_direct_round(self.ticks));
+        let round = (self.incarnation, self.reads.start_direct_confirmation_round(self.ticks));
         let recipients = if self.is_leader() { &self.apply_state.voters[..] } else { &[raft.leader_id] };
         let peers =
             recipients.iter().filter(|to| **to != from.0).filter_map(|to| self.machine.as_ref()?.peer(ReplicaId(*to)));
@@ -90,7 +90,7 @@ impl<M: Machine> Group<M> {
         let is_quorum = self.forms_quorum_with(&[request.from]);
         planted!(AssumeLeaderAndFollowerAreQuorum, let is_quorum = true);
         let step = match self.read_index() {
-            _ if !has_term || self.has_left => ConfirmStep::Refuse,
+            _ if !has_term || self.has_left_group => ConfirmStep::Refuse,
             Some(index) if is_quorum => ConfirmStep::ReadIndex { index, time: time() },
             _ if self.is_leader() => ConfirmStep::Refuse,
             _ => ConfirmStep::Agree,
@@ -117,7 +117,7 @@ impl<M: Machine> Group<M> {
             }
             _ => {
                 probe!(Raft, "a read takes raft's way, since its question is refused");
-                self.reads.fall_back(|other| other.number == number);
+                self.reads.fall_back_to_read_index(|other| other.number == number);
                 self.wake();
             }
         }
@@ -133,7 +133,7 @@ impl<M: Machine> Group<M> {
             Some(index) if self.forms_quorum_with(&agreed) => self.confirm_directly(number, index),
             Some(_) => {}
             None => {
-                self.reads.fall_back(|other| other.number == number);
+                self.reads.fall_back_to_read_index(|other| other.number == number);
                 self.wake();
             }
         }
@@ -152,7 +152,7 @@ impl<M: Machine> Group<M> {
     /// ReadIndex round of raft-rs.
     pub(super) fn expire_direct_rounds(&mut self) {
         let ticks = self.ticks;
-        if self.reads.fall_back(|round| ticks >= round.start_tick + DIRECT_ROUND_TIMEOUT_TICKS) {
+        if self.reads.fall_back_to_read_index(|round| ticks >= round.start_tick + DIRECT_ROUND_TIMEOUT_TICKS) {
             probe!(Raft, "a read takes raft's way, since its question has no answer");
             self.wake();
         }

@@ -10,7 +10,7 @@ use crate::probe::probe;
 #[derive(Default)]
 pub(super) struct ReadFence {
     /// The minimum read index in this term.
-    pub index: u64,
+    pub read_index_min: u64,
     /// Whether the next call of [`Group::ready`] must advance `index` to the end of the log.
     pub needs_advance: bool,
     /// ReadIndex responses to followers, each held back until its index is committed. raft-rs treats a read index as a
@@ -33,14 +33,14 @@ impl<M: Machine> Group<M> {
     /// all queued proposals have been appended.
     pub(super) fn advance_read_fence(&mut self) {
         if std::mem::take(&mut self.read_fence.needs_advance) {
-            self.read_fence.index = self.raft.raft_log.last_index();
+            self.read_fence.read_index_min = self.raft.raft_log.last_index();
         }
     }
 
     /// Raises the index in a ReadIndex response to the minimum set by [`Self::fence_reads`]. Returns the response if
     /// that index is committed, and holds it back otherwise.
     pub(super) fn apply_read_fence(&mut self, mut response: Message) -> Option<Message> {
-        response.index = response.index.max(self.read_fence.index);
+        response.index = response.index.max(self.read_fence.read_index_min);
         if response.index <= self.raft.raft_log.committed {
             return Some(response);
         }

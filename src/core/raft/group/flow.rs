@@ -19,9 +19,9 @@ use crate::{
 /// The maximum bytes of entries in an append to a follower in the probe state.
 const PROBE_BYTES_MAX: Threshold<u64> = threshold!("probe-bytes", 16 << 10);
 /// A follower counts as catching up for this many election timeouts after it last acknowledged a new entry.
-const CATCHING_UP_TIMEOUTS: u64 = 3;
+const CATCH_UP_ELECTION_TIMEOUTS: u64 = 3;
 /// The log is retained for a follower that is catching up, to at most this multiple of `compact_bytes`.
-const CATCHING_UP_LOG_FACTOR: u64 = 16;
+const CATCH_UP_LOG_RETENTION_FACTOR: u64 = 16;
 
 /// The leader's flow control state for one follower.
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -35,7 +35,7 @@ pub(super) struct FollowerFlow {
     /// The index of the last entry that was sent over the bulk channel.
     last_bulk_index: u64,
     /// The last tick at which replication was resumed after the follower accepted an empty probe.
-    resumed_at: Option<u64>,
+    last_resume_tick: Option<u64>,
 }
 
 impl<M: Machine> Group<M> {
@@ -107,14 +107,14 @@ impl<M: Machine> Group<M> {
             return;
         }
         // Resume at most once per tick. Otherwise a follower that drops its entries would be sent them in a tight loop.
-        if self.peers.flow_mut(id).resumed_at.replace(self.ticks) != Some(self.ticks) {
+        if self.peers.flow_mut(id).last_resume_tick.replace(self.ticks) != Some(self.ticks) {
             self.raft.end_probe(id, index);
         }
     }
 
     /// Reports each follower's progress to `windows`, and updates its share of the send window. Call this after each
     /// tick.
-    pub(crate) fn share_windows(&mut self, windows: &mut SendWindows) {
+    pub(crate) fn update_window_shares(&mut self, windows: &mut SendWindows) {
         let Some(machine) = self.machine.as_ref().filter(|_| self.is_leader() && !self.is_quiesced()) else { return };
         let raft = &self.raft;
         let log = self.raft.store();
@@ -133,11 +133,11 @@ impl<M: Machine> Group<M> {
     /// Returns whether a follower is catching up fast enough that the log should be retained for it.
     pub(super) fn is_catching_up(&self, id: u64, progress: &Progress) -> bool {
         let log = self.raft.store();
-        let timeout_ticks = CATCHING_UP_TIMEOUTS * self.config.election_ticks as u64;
+        let timeout_ticks = CATCH_UP_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
         let gained_at = self.peers.flow(id).and_then(|flow| flow.last_progress_tick);
         gained_at.is_some_and(|tick| self.ticks < tick + timeout_ticks)
-            && progress.matched >= log.truncated()
-            && log.bytes() <= CATCHING_UP_LOG_FACTOR * self.config.compact_bytes
+            && progress.matched >= log.truncated_index()
+            && log.bytes() <= CATCH_UP_LOG_RETENTION_FACTOR * self.config.compact_bytes
     }
 
     /// Sends an empty append to each follower whose share of the window is full. The follower rejects it if an earlier

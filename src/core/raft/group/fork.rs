@@ -25,18 +25,18 @@ pub struct LogDivergence {
 #[derive(Default)]
 pub(super) struct LogForkCheck {
     /// The committed index at which the leader was found to have a different entry, if any.
-    found_at: Option<u64>,
+    diverged_at_index: Option<u64>,
     /// The lowest leader term for which a conflict with a committed entry proves that the logs have diverged. A
     /// pre-vote can advance the commit index without advancing the term, and a leader of an earlier term may then
     /// legitimately have a different entry at that index (Raft, figure 8).
-    min_leader_term: u64,
+    divergence_proof_term_min: u64,
 }
 
 impl<M: Machine> Group<M> {
     /// Returns the evidence that this replica's committed log has diverged from its leader's, if it has. Such a replica
     /// no longer participates in its group.
-    pub fn fork(&self) -> Option<LogDivergence> {
-        self.log_fork_check.found_at.map(|index| LogDivergence { shard: self.shard, index })
+    pub fn log_divergence(&self) -> Option<LogDivergence> {
+        self.log_fork_check.diverged_at_index.map(|index| LogDivergence { shard: self.shard, index })
     }
 
     /// Compares an incoming append with the committed entries before raft-rs sees it. If they conflict, the logs have
@@ -48,11 +48,11 @@ impl<M: Machine> Group<M> {
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote if message.commit > committed => {
                 // A pre-vote carries the sender's term plus one.
-                self.log_fork_check.min_leader_term = self.log_fork_check.min_leader_term.max(message.term - 1);
+                self.log_fork_check.divergence_proof_term_min = self.log_fork_check.divergence_proof_term_min.max(message.term - 1);
             }
             MessageType::MsgAppend
                 if message.index <= committed
-                    && message.term >= self.raft.term.max(self.log_fork_check.min_leader_term) =>
+                    && message.term >= self.raft.term.max(self.log_fork_check.divergence_proof_term_min) =>
             {
                 let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
                 let mut leader_entries = [(message.index, message.log_term)].into_iter().chain(entries);
@@ -60,7 +60,7 @@ impl<M: Machine> Group<M> {
                     .find(|(index, term)| *index <= committed && self.conflicts_with_committed(*index, *term))
                 {
                     probe!(Fencing, "a follower finds that its log has forked");
-                    self.log_fork_check.found_at = Some(index);
+                    self.log_fork_check.diverged_at_index = Some(index);
                     self.leave();
                 }
             }

@@ -7,7 +7,7 @@ impl<M: Machine> Group<M> {
     pub(super) fn assert_invariants(&self) {
         self.assert_log();
         self.assert_members();
-        self.assert_requests();
+        self.assert_pending_request_invariants();
     }
 
     /// Asserts that the apply state, the log and raft-rs agree on the applied, committed and truncated indexes.
@@ -24,10 +24,10 @@ impl<M: Machine> Group<M> {
             "{shard}: indexes out of order: applied {applied}, committed {committed}, last {last}"
         );
         assert_eq!(raft.raft_log.applied, applied, "{shard}: applied index differs from that of raft-rs");
-        let truncated = raft::Storage::term(log, row.truncated).ok();
+        let truncated = raft::Storage::term(log, row.truncated_index).ok();
         assert_eq!(
-            (log.truncated(), truncated),
-            (row.truncated, Some(row.truncated_term)),
+            (log.truncated_index(), truncated),
+            (row.truncated_index, Some(row.truncated_term)),
             "{shard}: truncated index or term differs between the log and the apply state"
         );
         assert!(log.term_and_vote().0 <= raft.term, "{shard}: the term on disk is later than {}", raft.term);
@@ -54,7 +54,7 @@ impl<M: Machine> Group<M> {
 
     /// Asserts that proposals are pending only on a leader and only for unapplied entries, and that reads are pending
     /// only on a leader or follower. A quiesced group must have no request that needs ticks.
-    fn assert_requests(&self) {
+    fn assert_pending_request_invariants(&self) {
         let shard = self.shard;
         let committed = self.raft.raft_log.committed;
         let proposals = self.proposals.len();

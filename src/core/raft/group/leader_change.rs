@@ -30,7 +30,7 @@ pub(super) struct LeaderChange {
     leader_gone_at: Option<u64>,
     /// The number of transfers that this replica has started during shutdown. `None` until the node begins to shut
     /// down.
-    shutdown_transfers: Option<u8>,
+    shutdown_transfer_count: Option<u8>,
 }
 
 /// Methods for the old leader.
@@ -50,21 +50,21 @@ impl LeaderChange {
         self.pending = None;
     }
 
-    pub fn abort_to(&mut self, replica: ReplicaId) {
+    pub fn abort_transfer_to(&mut self, replica: ReplicaId) {
         self.pending.take_if(|pending| pending.to == replica);
     }
 
     /// Records that the node is shutting down, and returns whether the replica may start another transfer.
     pub fn begin_shutdown(&mut self) -> bool {
-        *self.shutdown_transfers.get_or_insert(0) < SHUTDOWN_TRANSFERS_MAX
+        *self.shutdown_transfer_count.get_or_insert(0) < SHUTDOWN_TRANSFERS_MAX
     }
 
     pub fn count_shutdown_transfer(&mut self) {
-        *self.shutdown_transfers.as_mut().expect("shutdown has begun") += 1;
+        *self.shutdown_transfer_count.as_mut().expect("shutdown has begun") += 1;
     }
 
     pub fn is_stopping(&self) -> bool {
-        self.shutdown_transfers.is_some()
+        self.shutdown_transfer_count.is_some()
     }
 }
 

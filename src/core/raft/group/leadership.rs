@@ -31,7 +31,7 @@ impl<M: Machine> Group<M> {
 
     /// Starts an election immediately, without waiting for the election timeout.
     pub fn campaign(&mut self) {
-        if self.has_left {
+        if self.has_left_group {
             return;
         }
         self.raft.campaign();
@@ -109,7 +109,7 @@ impl<M: Machine> Group<M> {
     /// may call this, and only if it has not restarted since. If the replica has already seen a later term, it
     /// campaigns instead.
     pub fn lead_first_term(&mut self) {
-        if self.has_left
+        if self.has_left_group
             || !self.raft.is_in_initial_state()
             || !self.apply_state.voters.contains(&self.apply_state.replica.0)
         {
@@ -130,7 +130,7 @@ impl<M: Machine> Group<M> {
 
     /// Aborts a leadership transfer to `replica`, so that the leader accepts proposals again.
     pub(super) fn abort_transfer_to(&mut self, replica: ReplicaId) {
-        self.leader_change.abort_to(replica);
+        self.leader_change.abort_transfer_to(replica);
         self.raft.abort_transfer_to(replica.0);
     }
 

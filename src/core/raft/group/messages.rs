@@ -15,7 +15,7 @@ impl<M: Machine> Group<M> {
     /// that has [stopped participating](Self::leave) in its group. The replica's old rows are already replaced, so its
     /// log must follow the snapshot to match the data again.
     pub fn step_installed_snapshot(&mut self, snapshot: RaftMessage) {
-        let had_left = std::mem::take(&mut self.has_left);
+        let had_left = std::mem::take(&mut self.has_left_group);
         self.step(snapshot);
         if had_left {
             self.leave();
@@ -25,11 +25,11 @@ impl<M: Machine> Group<M> {
     /// Processes a message like [`Self::step`], for a caller that has already decoded the raft-rs payload into `inner`.
     pub fn step_decoded(&mut self, message: &RaftMessage, mut inner: Message) {
         let is_misaddressed = inner.to != self.apply_state.replica.0 || inner.from != message.from.replica.0;
-        if is_misaddressed || self.has_left || self.must_drop(&inner) {
+        if is_misaddressed || self.has_left_group || self.must_drop(&inner) {
             return;
         }
         self.check_for_forked_log(&inner);
-        if self.has_left {
+        if self.has_left_group {
             return;
         }
         self.remember_sender(message.from);
@@ -186,7 +186,7 @@ impl<M: Machine> Group<M> {
                     message = response;
                 }
                 MessageType::MsgSnapshot => {
-                    self.unfilled_snapshots.push(message);
+                    self.snapshots_without_content.push(message);
                     continue;
                 }
                 _ => {}
@@ -221,7 +221,7 @@ impl<M: Machine> Group<M> {
         let range = machine.filter(|_| may_create).and_then(M::range).cloned();
         // raft-rs has no quiesce flag, so set ours on the heartbeats of the ready cycle in which the leader quiesced.
         let quiesce_index = match kind {
-            MessageType::MsgHeartbeat if self.quiescence.is_announcing && self.quiescence.is_quiesced => {
+            MessageType::MsgHeartbeat if self.quiescence.has_unsent_quiesce_heartbeats && self.quiescence.is_quiesced => {
                 Some(self.raft.raft_log.last_index())
             }
             MessageType::MsgHeartbeatResponse if self.quiescence.is_quiesced => Some(self.apply_state.applied),

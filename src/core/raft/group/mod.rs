@@ -111,7 +111,7 @@ pub struct GroupReady<R, E> {
     /// Events for the store, to be handled in the same batch.
     pub events: Vec<E>,
     /// The last entry applied in this ready cycle that carried a proposal timestamp.
-    pub last_timestamped: Option<TimestampedEntry>,
+    pub last_timestamped_entry: Option<TimestampedEntry>,
     /// Trace events for the simulator and the metrics.
     pub trace_events: Vec<TraceEvent>,
 }
@@ -136,7 +136,7 @@ impl<R, E> Default for GroupReady<R, E> {
             reads: Vec::new(),
             refused_reads: Vec::new(),
             events: Vec::new(),
-            last_timestamped: None,
+            last_timestamped_entry: None,
             trace_events: Vec::new(),
         }
     }
@@ -210,9 +210,9 @@ pub struct Group<M: Machine> {
     has_new_follower: bool,
     /// Whether this replica has [stopped participating](Self::leave) in its group, for a recovery from quorum loss or
     /// because its log has diverged. If so, it ignores messages and does not campaign.
-    has_left: bool,
+    has_left_group: bool,
     /// Whether the simulator is checking this group's trace events.
-    has_observer: bool,
+    is_observed_by_simulator: bool,
     /// On a follower: when the last two appends arrived, and up to which entry they reached. Oldest first.
     append_arrivals: [AppendArrival; 2],
     /// The lowest entry index received in any append since this replica was opened.
@@ -225,7 +225,7 @@ pub struct Group<M: Machine> {
     log_fork_check: fork::LogForkCheck,
     /// Snapshot messages that raft-rs has created without content. The next call of [`Self::ready`] fills them in from
     /// the stored state.
-    unfilled_snapshots: Vec<Message>,
+    snapshots_without_content: Vec<Message>,
     quorum_check: QuorumCheck,
     quiescence: Quiescence,
 }
@@ -275,19 +275,19 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns how many bytes of the budget from [`Self::limit_row_reads`] are still unused.
-    pub(crate) fn row_bytes_left(&self) -> u64 {
+    pub(crate) fn row_read_bytes_left(&self) -> u64 {
         self.apply_queue.row_bytes_left()
     }
 
     /// Returns the membership version (`conf_ver`) of the leader or candidate whose message created this replica.
-    pub fn first_conf_ver(&self) -> u64 {
-        self.apply_state.first_conf_ver
+    pub fn conf_ver_at_creation(&self) -> u64 {
+        self.apply_state.conf_ver_at_creation
     }
 
     /// Returns the newest membership version (`conf_ver`) known to include this replica. Only a newer membership that
     /// excludes the replica may remove it.
     pub fn conf_ver(&self) -> u64 {
-        let first = self.apply_state.first_conf_ver;
+        let first = self.apply_state.conf_ver_at_creation;
         let Some(machine) = &self.machine else { return first };
         // If the replica has applied its own removal, that change incremented `conf_ver`, so subtract one.
         machine.epoch().conf_ver.saturating_sub(u64::from(!self.apply_state.is_member())).max(first)
@@ -300,7 +300,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns the number of pending proposals and reads, plus the results that the next call of [`Self::ready`] has
     /// yet to report.
-    pub fn unreported_count(&self) -> usize {
+    pub fn unreported_request_count(&self) -> usize {
         self.pending_count() + self.next_ready.outcomes.len() + self.next_ready.refused_reads.len()
     }
 
@@ -318,7 +318,7 @@ impl<M: Machine> Group<M> {
         let apply_state = ApplyState::read(view, shard)?
             .ok_or_else(|| EngineError::CorruptRow(format!("{shard}: the apply state is missing")))?;
         let machine = if apply_state.is_initialised() { Some(M::open(&apply_state.machine, view)?) } else { None };
-        planted!(ApplyTwice if apply_state.applied > apply_state.truncated, let apply_state = ApplyState { applied: apply_state.applied - 1, ..apply_state });
+        planted!(ApplyTwice if apply_state.applied > apply_state.truncated_index, let apply_state = ApplyState { applied: apply_state.applied - 1, ..apply_state });
         let log = Log::open(shard, &apply_state, view)?;
         // A data directory that is opened for the first time cannot have been restored from a disk snapshot.
         let may_be_restored = incarnation.number() > 1;
@@ -331,7 +331,7 @@ impl<M: Machine> Group<M> {
         let index = apply_state.applied;
         let rolling_hash = apply_state.rolling_hash;
         let (term, vote) = raft.store().term_and_vote();
-        next_ready.trace_events.push(TraceEvent::Opened { shard, replica, index, rolling_hash, term, vote });
+        next_ready.trace_events.push(TraceEvent::ReplicaOpened { shard, replica, index, rolling_hash, term, vote });
         let index = raft.raft_log.last_index();
         let term = raft.raft_log.last_term();
         next_ready.trace_events.push(TraceEvent::LogPersisted { shard, replica, index, term, is_new: false });
@@ -370,11 +370,11 @@ impl<M: Machine> Group<M> {
             peers: Peers::default(),
             read_fence: ReadFence::default(),
             log_fork_check: fork::LogForkCheck::default(),
-            unfilled_snapshots: Vec::new(),
+            snapshots_without_content: Vec::new(),
             quorum_check: QuorumCheck::default(),
             quiescence: Quiescence::default(),
-            has_left: false,
-            has_observer: true,
+            has_left_group: false,
+            is_observed_by_simulator: true,
         })
     }
 
@@ -395,7 +395,7 @@ impl<M: Machine> Group<M> {
 
     /// Sets whether the simulator observes this group. If not, trace events omit the details that only its checks need.
     pub(crate) fn set_has_observer(&mut self, has_observer: bool) {
-        self.has_observer = has_observer;
+        self.is_observed_by_simulator = has_observer;
     }
 
     /// Returns the state machine mutably, only so that the caller can drain state that is not replicated.
@@ -408,7 +408,7 @@ impl<M: Machine> Group<M> {
     pub(crate) fn pending_range_claim(&self) -> Option<&Shard> {
         // If raft-rs has just accepted a snapshot, the snapshot covers the waiting merge entry, and its rows already
         // occupy the merged key range.
-        self.apply_queue.range_claim().filter(|_| self.raft.snap().is_none())
+        self.apply_queue.pending_range_takeover().filter(|_| self.raft.snap().is_none())
     }
 
     /// Allows the next call of [`Self::ready`] to apply the entry that takes over the key range of
@@ -419,7 +419,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns whether this replica has [stopped participating](Self::leave) in its group.
     pub(crate) fn has_left(&self) -> bool {
-        self.has_left
+        self.has_left_group
     }
 
     /// Returns the ids of the voters in ascending order.
@@ -462,7 +462,7 @@ impl<M: Machine> Group<M> {
         };
         if status.is_leader {
             let last = raft.raft_log.last_index();
-            let kept_from = self.compaction_limit(last, 1).max(self.raft.store().truncated());
+            let kept_from = self.compaction_limit(last, 1).max(self.raft.store().truncated_index());
             let mut ids: smallvec::SmallVec<u64, 8> = raft.prs().iter().map(|(id, _)| *id).collect();
             ids.sort_unstable();
             for id in ids {
@@ -490,7 +490,7 @@ impl<M: Machine> Group<M> {
             self.reads.reset_timers(now);
         }
         self.expire_direct_rounds();
-        if self.quiescence.is_quiesced || self.has_left || self.witness_skips_tick() {
+        if self.quiescence.is_quiesced || self.has_left_group || self.witness_skips_tick() {
             return;
         }
         let timeout = if self.is_witness { 2 * self.config.election_ticks - 1 } else { self.election_timeout_ticks };

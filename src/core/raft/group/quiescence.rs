@@ -19,7 +19,7 @@ pub(super) struct Quiescence {
     /// Whether this replica is quiesced; see [`Group::is_quiesced`].
     pub is_quiesced: bool,
     /// Whether the heartbeats that announce quiescence are still queued in raft-rs.
-    pub is_announcing: bool,
+    pub has_unsent_quiesce_heartbeats: bool,
     /// The tick since which the group has been idle.
     pub idle_since: u64,
 }
@@ -77,7 +77,7 @@ impl<M: Machine> Group<M> {
         probe!(Raft, self.quiescence.is_quiesced && !self.is_leader(), "a quiet follower wakes to campaign");
         self.wake();
         if !self.is_leader() {
-            self.raft.count_leader_silence(self.config.election_ticks.min(self.election_timeout_ticks - 1));
+            self.raft.advance_election_timer(self.config.election_ticks.min(self.election_timeout_ticks - 1));
         }
     }
 
@@ -95,7 +95,7 @@ impl<M: Machine> Group<M> {
         });
         self.peers.quiesce(&absent);
         probe!(Raft, !absent.is_empty(), "a group goes quiet without a replica whose store is lost");
-        (self.quiescence.is_quiesced, self.quiescence.is_announcing) = (true, true);
+        (self.quiescence.is_quiesced, self.quiescence.has_unsent_quiesce_heartbeats) = (true, true);
         self.next_ready
             .trace_events
             .push(TraceEvent::Quiesced { shard: self.shard, replica: self.apply_state.replica });
@@ -114,7 +114,7 @@ impl<M: Machine> Group<M> {
             self.reads.len() == self.reads.direct_read_count() && self.reads.oldest_round_start().is_none();
         let is_idle = self.proposals.len() == 0 && has_no_reads && raft.lead_transferee.is_none();
         let is_member = self.machine.as_ref().is_some_and(|machine| machine.peer(self.apply_state.replica).is_some());
-        if !is_done || !is_idle || !is_member || !self.unfilled_snapshots.is_empty() {
+        if !is_done || !is_idle || !is_member || !self.snapshots_without_content.is_empty() {
             return false;
         }
         let absent = self.replicas_on(lost);

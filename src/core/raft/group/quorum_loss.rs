@@ -3,13 +3,13 @@
 use super::*;
 
 /// The offset added to the term and index of a recovered group, so that both exceed those of any lost replica.
-const RECOVERY_OFFSET: u64 = 1 << 20;
+const RECOVERY_TERM_AND_INDEX_JUMP: u64 = 1 << 20;
 
 impl<M: Machine> Group<M> {
     /// Leaves the group and marks the whole log as committed, because only the lost voters knew the real commit index.
     /// Leaving is necessary because a membership change in the log could give the replica a quorum among the survivors,
     /// and it would then lead them instead of the recovered group.
-    pub fn leave_and_commit_all(&mut self) {
+    pub fn leave_and_commit_whole_log(&mut self) {
         self.leave();
         self.raft.force_commit_all();
     }
@@ -17,7 +17,7 @@ impl<M: Machine> Group<M> {
     /// Stops participating in the group. The replica ignores messages and does not campaign until it is reopened.
     pub fn leave(&mut self) {
         self.raft.step_down();
-        self.has_left = true;
+        self.has_left_group = true;
         self.handle_role_change();
     }
 
@@ -35,10 +35,10 @@ impl<M: Machine> Group<M> {
         machine: &M,
         batch: &mut Batch,
     ) {
-        let term = term + RECOVERY_OFFSET;
-        let index = index + RECOVERY_OFFSET;
+        let term = term + RECOVERY_TERM_AND_INDEX_JUMP;
+        let index = index + RECOVERY_TERM_AND_INDEX_JUMP;
         let first = ApplyState::initial(peer.replica, &[peer], machine.encode_metadata());
-        let row = ApplyState { applied: index, truncated: index, applied_term: term, truncated_term: term, ..first };
+        let row = ApplyState { applied: index, truncated_index: index, applied_term: term, truncated_term: term, ..first };
         row.write(shard, batch);
         Log::write_hard_state_at(shard, term, index, batch);
     }

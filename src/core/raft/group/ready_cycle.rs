@@ -25,7 +25,7 @@ impl<M: Machine> Group<M> {
         }
         let encoded = encode(command);
         let row_access = M::row_access(command);
-        if encoded.len() as u64 > self.config.max_entry_bytes && row_access != RowAccess::Imports {
+        if encoded.len() as u64 > self.config.max_entry_bytes && row_access != RowAccess::ImportsShardRows {
             return Err(Refused::TooLarge);
         }
         match M::membership_change(command) {
@@ -46,7 +46,7 @@ impl<M: Machine> Group<M> {
         let (change_type, replica) = match change {
             MemberChange::Put(peer) if peer.role == PeerRole::Voter => (ConfChangeType::AddNode, peer.replica),
             MemberChange::Put(peer) => (ConfChangeType::AddLearnerNode, peer.replica),
-            MemberChange::Remove(replica) if replica == self.apply_state.replica => return Err(Refused::RemovesLeader),
+            MemberChange::Remove(replica) if replica == self.apply_state.replica => return Err(Refused::LeaderRemovesItself),
             MemberChange::Remove(replica) if !self.may_remove(replica) => return Err(Refused::WouldLoseQuorum),
             MemberChange::Remove(replica) => (ConfChangeType::RemoveNode, replica),
         };
@@ -91,7 +91,7 @@ impl<M: Machine> Group<M> {
             || !self.proposals.queued.is_empty()
             || self.can_start_read_index()
             || self.raft.store().has_fetch_requests()
-            || !self.unfilled_snapshots.is_empty()
+            || !self.snapshots_without_content.is_empty()
             || !self.next_ready.outcomes.is_empty()
             || !self.next_ready.refused_reads.is_empty()
             || !self.next_ready.trace_events.is_empty()
@@ -119,7 +119,7 @@ impl<M: Machine> Group<M> {
                 state.index > applied_in_view && !self.is_leader(),
                 "a follower's read index is ahead of what it has applied"
             );
-            self.reads.confirm(&state.request_ctx, state.index.max(self.read_fence.index));
+            self.reads.confirm(&state.request_ctx, state.index.max(self.read_fence.read_index_min));
         }
         probe!(
             Raft,
@@ -138,21 +138,21 @@ impl<M: Machine> Group<M> {
         };
         self.collect_messages(ready.take_messages(), leader_messages);
         self.release_read_indexes(leader_messages);
-        self.quiescence.is_announcing = false;
+        self.quiescence.has_unsent_quiesce_heartbeats = false;
         self.collect_messages(ready.take_persisted_messages(), &mut out.send_after_commit);
         if !ready.snapshot().is_empty() {
             // The snapshot is beyond the commit index, so it covers all entries that were waiting to be applied.
             let covered = self.apply_queue.len();
             planted!(ApplyBehindSnapshot, let covered = 0);
-            self.apply_queue.skip(covered);
+            self.apply_queue.drop_covered_entries(covered);
             self.install_snapshot(ready.snapshot().clone(), batch, &mut out)?;
-            out.last_timestamped = Some(TimestampedEntry {
+            out.last_timestamped_entry = Some(TimestampedEntry {
                 index: self.apply_state.applied,
                 term: self.apply_state.applied_term,
                 is_snapshot: true,
             });
         }
-        if self.has_observer && (!ready.entries().is_empty() || !ready.snapshot().is_empty()) {
+        if self.is_observed_by_simulator && (!ready.entries().is_empty() || !ready.snapshot().is_empty()) {
             let (term, index) = self.last_log_position();
             out.trace_events.push(TraceEvent::LogPersisted {
                 shard: self.shard,
@@ -197,7 +197,7 @@ impl<M: Machine> Group<M> {
         // entry. A restart cancels the recovery, so persist only the applied index as the commit index. Otherwise the
         // restarted replica would apply the merge, and the rows that it takes over would be discarded when the recovery
         // is finally carried out.
-        if self.has_left {
+        if self.has_left_group {
             self.raft.store().write_hard_state_up_to(self.apply_state.applied, batch);
         }
         planted!(PersistAppliedIndexEarly, {
@@ -235,7 +235,7 @@ impl<M: Machine> Group<M> {
         let raft = &self.raft;
         let index = raft.raft_log.committed;
         let term = raft.term;
-        if !self.has_observer || index <= self.reported_commit || !self.is_leader() || !raft.commit_to_current_term() {
+        if !self.is_observed_by_simulator || index <= self.reported_commit || !self.is_leader() || !raft.commit_to_current_term() {
             return None;
         }
         self.reported_commit = index;
@@ -259,13 +259,13 @@ impl<M: Machine> Group<M> {
             let mut reads = 0;
             while let Some((token, command, row_access)) = queued.next_if(|(_, command, row_access)| {
                 bytes == 0
-                    || bytes + command.len() as u64 <= self.config.batch_bytes_max && *row_access != RowAccess::Imports
+                    || bytes + command.len() as u64 <= self.config.batch_bytes_max && *row_access != RowAccess::ImportsShardRows
             }) {
                 bytes += command.len() as u64;
                 tokens.push(token);
                 commands.push(Bytes::from(command));
                 reads += u32::from(row_access == RowAccess::Reads);
-                if matches!(row_access, RowAccess::Copies | RowAccess::Imports) || reads == ENTRY_ROW_READS_MAX.get() {
+                if matches!(row_access, RowAccess::CopiesOldValue | RowAccess::ImportsShardRows) || reads == ENTRY_ROW_READS_MAX.get() {
                     break;
                 }
             }

@@ -25,7 +25,7 @@ const FOLLOWER_READ_TIMEOUT_DIVISOR: u32 = 4;
 
 /// The number of election timeouts for which a previously silent replica must be back before leadership is transferred
 /// to it.
-const STABLE_PEER_TIMEOUTS: u64 = 3;
+const PEER_STABLE_ELECTION_TIMEOUTS: u64 = 3;
 
 /// The state of a leader's periodic quorum check.
 #[derive(Default)]
@@ -55,17 +55,17 @@ impl<M: Machine> Group<M> {
 
     /// Transfers leadership like [`Self::transfer_leadership`], unless `to` was silent until recently. Its links may be
     /// flapping, and as leader it would be available only part of the time.
-    pub fn transfer_if_stable(&mut self, to: ReplicaId) {
+    pub fn transfer_leadership_if_stable(&mut self, to: ReplicaId) {
         // Wake first, because a quiesced group does not count ticks.
         self.wake();
-        let steady_ticks = STABLE_PEER_TIMEOUTS * self.config.election_ticks as u64;
+        let steady_ticks = PEER_STABLE_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
         if self.peers.silence_ended_at(to.0).is_none_or(|at| self.ticks >= at + steady_ticks) {
             self.transfer_leadership(to);
         }
     }
 
     /// Returns whether this replica has stepped down because of slow heartbeat rounds since the last call.
-    pub fn take_stepped_down(&mut self) -> bool {
+    pub fn take_stepped_down_flag(&mut self) -> bool {
         std::mem::take(&mut self.quorum_check.stepped_down)
     }
 
@@ -112,7 +112,7 @@ impl<M: Machine> Group<M> {
 
     /// Queues a read of the applied state, without a read index. The sender must have its own bound on how stale this
     /// replica may be.
-    pub fn read_applied(&mut self, token: Token) -> Result<(), Refused> {
+    pub fn queue_stale_read(&mut self, token: Token) -> Result<(), Refused> {
         if self.is_witness {
             return Err(Refused::NotLeader);
         }

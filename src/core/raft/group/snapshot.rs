@@ -106,7 +106,7 @@ impl<M: Machine> Group<M> {
         view: &View,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
-        let placeholders = std::mem::take(&mut self.unfilled_snapshots);
+        let placeholders = std::mem::take(&mut self.snapshots_without_content);
         if placeholders.is_empty() || !self.is_leader() {
             return Ok(());
         }
@@ -150,7 +150,7 @@ impl<M: Machine> Group<M> {
         self.apply_state.applied = metadata.index;
         self.apply_state.applied_term = metadata.term;
         self.apply_state.rolling_hash = rolling_hash;
-        self.apply_state.truncated = metadata.index;
+        self.apply_state.truncated_index = metadata.index;
         planted!(ForgetSnapshotTerm, keep old_term = self.apply_state.truncated_term);
         self.apply_state.truncated_term = metadata.term;
         planted!(ForgetSnapshotTerm, self.apply_state.truncated_term = old_term);

@@ -23,7 +23,7 @@ impl<M: Machine> Group<M> {
     /// Makes the next call of [`Self::ready`] retry the entry that needs a corrupt value, because the value may have
     /// been repaired.
     pub(crate) fn retry_stalled(&mut self) {
-        self.apply_queue.retry();
+        self.apply_queue.allow_stall_retry();
     }
 
     /// Skips the entry that needs a corrupt value by installing a snapshot. Called when no repair is possible, because
@@ -61,14 +61,14 @@ impl<M: Machine> Group<M> {
     /// they receive the leader's state in a snapshot.
     pub(crate) fn discard_lost_value(&mut self) {
         if self.is_leader() && self.raft.commit_to_current_term() {
-            self.apply_queue.retry_without_row();
+            self.apply_queue.retry_without_corrupt_row();
         }
     }
 
     /// Removes the corrupt row if [`Self::discard_lost_value`] requested it. Runs just before the entry that needs the
     /// row is retried.
     #[inline]
-    pub(super) fn discard_row(
+    pub(super) fn discard_corrupt_row(
         &mut self,
         stall: Option<&CorruptValueStall>,
         batch: &mut Batch,
@@ -79,7 +79,7 @@ impl<M: Machine> Group<M> {
 
     /// Sends a single snapshot request to the leader.
     pub(crate) fn request_snapshot(&mut self) {
-        if self.raft.has_leader() && !self.has_left {
+        if self.raft.has_leader() && !self.has_left_group {
             self.raft.request_snapshot_once();
             self.wake();
         }
@@ -95,7 +95,7 @@ impl<M: Machine> Group<M> {
         let index = message.get_snapshot().get_metadata().index;
         if self.is_log_covered_by(index) && self.machine.as_ref().is_some_and(|machine| machine.range().is_some()) {
             probe!(Corruption, "a snapshot takes the place of entries that a replica cannot apply");
-            self.raft.step_covering_snapshot(message);
+            self.raft.force_install_snapshot(message);
         } else {
             self.raft.step(message);
         }

@@ -27,7 +27,7 @@ impl<M: Machine> Group<M> {
     #[inline]
     pub(super) fn witness_skips_apply(&self) -> bool {
         planted!(WitnessServesReads if self.reads.len() > 0, return false);
-        let must_try = || self.has_left || self.is_leader() && self.raft.commit_to_current_term();
+        let must_try = || self.has_left_group || self.is_leader() && self.raft.commit_to_current_term();
         self.is_witness && !must_try() && self.raft.store().bytes() <= UNAPPLIED_BYTES_MAX
     }
 

@@ -64,7 +64,7 @@ impl Node {
 
     /// Advances the election timer of a quiesced follower to `ticks`, the time for which its leader's store has been
     /// silent. The follower then campaigns sooner.
-    pub fn count_leader_silence(&mut self, ticks: usize) {
+    pub fn advance_election_timer(&mut self, ticks: usize) {
         assert!(!self.is_leader());
         self.raw.raft.election_elapsed = self.election_elapsed.max(ticks);
     }
@@ -87,9 +87,9 @@ impl Node {
     /// The jump is safe: the pre-vote is won, and neither the vote nor any vote request has been sent. The replica thus
     /// looks like a candidate that timed out many times and whose requests were all lost.
     #[cold]
-    pub(super) fn skip_terms(&mut self) {
+    pub(super) fn jump_to_later_term(&mut self) {
         let raft = &mut self.raw.raft;
-        self.must_skip_terms = raft.leader_id == INVALID_ID && raft.state != StateRole::Candidate;
+        self.must_skip_terms_after_restore = raft.leader_id == INVALID_ID && raft.state != StateRole::Candidate;
         if raft.state != StateRole::Candidate {
             return;
         }
@@ -104,8 +104,8 @@ impl Node {
     /// Does the work of [`Self::skip_terms`] for a sole voter, before it campaigns. A sole voter becomes leader without
     /// any step in between.
     pub(super) fn skip_terms_if_sole_voter(&mut self) {
-        if self.must_skip_terms && self.prs().is_singleton() && !self.is_leader() {
-            self.must_skip_terms = false;
+        if self.must_skip_terms_after_restore && self.prs().is_singleton() && !self.is_leader() {
+            self.must_skip_terms_after_restore = false;
             let term = self.term + TERMS_SKIPPED - 1;
             self.raw.raft.become_follower(term, INVALID_ID);
         }
@@ -264,7 +264,7 @@ impl Node {
     /// Installs a snapshot whose last entry is already in the log, where raft-rs would only advance the commit index.
     /// The snapshot replaces the whole log, so it must cover all of it. Otherwise the replica would lose entries that
     /// it has acknowledged.
-    pub fn step_covering_snapshot(&mut self, message: Message) {
+    pub fn force_install_snapshot(&mut self, message: Message) {
         let index = message.get_snapshot().get_metadata().index;
         assert_eq!(index, self.raft_log.last_index());
         self.raw.raft.pending_request_snapshot = index;

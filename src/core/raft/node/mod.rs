@@ -23,14 +23,14 @@ use crate::{
 pub(super) const APPLY_BYTES_MAX: Threshold<u64> = threshold!("apply-bytes", 8 << 20);
 /// A leader rejects proposals while its uncommitted entries exceed this multiple of `compact_bytes` (or of
 /// `max_entry_bytes`, if that is larger).
-const UNCOMMITTED_FACTOR: u64 = 4;
+const UNCOMMITTED_BYTES_LIMIT_FACTOR: u64 = 4;
 
 /// A wrapper around the raft-rs `RawNode` of one replica.
 pub(super) struct Node {
     raw: RawNode<Log>,
     /// Whether the next campaign must [skip terms](Self::skip_terms), because the data directory may be a restored
     /// copy.
-    must_skip_terms: bool,
+    must_skip_terms_after_restore: bool,
 }
 
 /// Read-only access to the raft-rs state. `DerefMut` is deliberately missing, so the compiler keeps the list of
@@ -56,13 +56,13 @@ impl Node {
             check_quorum: true,
             skip_bcast_commit: !config.broadcasts_commit,
             pre_vote: true,
-            max_uncommitted_size: UNCOMMITTED_FACTOR * config.compact_bytes.max(config.max_entry_bytes),
+            max_uncommitted_size: UNCOMMITTED_BYTES_LIMIT_FACTOR * config.compact_bytes.max(config.max_entry_bytes),
             max_committed_size_per_ready: APPLY_BYTES_MAX.get(),
             ..Default::default()
         };
         let raw = RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!()))?;
         planted!(IgnoreDivergedLog, let may_be_restored = false);
-        Ok(Node { raw, must_skip_terms: may_be_restored })
+        Ok(Node { raw, must_skip_terms_after_restore: may_be_restored })
     }
 
     #[inline]
@@ -87,8 +87,8 @@ impl Node {
     #[inline]
     pub fn step(&mut self, message: Message) {
         let _ = self.raw.step(message);
-        if self.must_skip_terms {
-            self.skip_terms();
+        if self.must_skip_terms_after_restore {
+            self.jump_to_later_term();
         }
     }
 

@@ -28,7 +28,7 @@ use crate::{
     planted,
     probe::probe,
     types::ShardId,
-    wire::{ConditionResult, Sequence, StaleNumber},
+    wire::{ConditionResult, Sequence, StaleSequenceNumber},
 };
 
 /// The minimum interval in milliseconds at which writes trigger a search for idle sessions.
@@ -43,7 +43,7 @@ pub(super) struct SessionSummary {
     hash: u64,
     /// Sequence numbers up to this one are rejected for all users, because sessions that the shard no longer tracks may
     /// have used them.
-    floor: u64,
+    stale_number_max: u64,
     /// The highest sequence number that was ever executed.
     highest_number: u64,
     /// The shard's service time (its clock minus outages) when idle sessions were last removed.
@@ -54,7 +54,7 @@ pub(super) struct SessionSummary {
 }
 
 impl SessionSummary {
-    pub fn is_used(&self) -> bool {
+    pub fn has_session_writes(&self) -> bool {
         self.highest_number > 0
     }
 
@@ -66,7 +66,7 @@ impl SessionSummary {
         sequence: Sequence,
         hash: [u8; 16],
         batch: &Batch,
-    ) -> Result<Result<Option<ConditionResult>, StaleNumber>, EngineError> {
+    ) -> Result<Result<Option<ConditionResult>, StaleSequenceNumber>, EngineError> {
         let entries = self.applicable_entries(shard, sequence, batch)?;
         planted!(ForgetWriteIds, let entries = Vec::new());
         if let Some((_, result)) = entries.iter().filter_map(|entry| entry.result).find(|(known, _)| *known == hash) {
@@ -75,10 +75,10 @@ impl SessionSummary {
         }
         // Reject the numbers of expired sessions even if this session still has an entry. A shard that was merged into
         // this one may have seen a later write of the same session, and then expired it.
-        let used = entries.iter().map(|entry| entry.number).fold(self.floor, u64::max);
+        let used = entries.iter().map(|entry| entry.number).fold(self.stale_number_max, u64::max);
         if sequence.number <= used {
             probe!(Retries, "a shard refuses an old number of a session");
-            return Ok(Err(StaleNumber { next: used.saturating_add(1) }));
+            return Ok(Err(StaleSequenceNumber { StaleSequenceNumber: used.saturating_add(1) }));
         }
         Ok(Ok(None))
     }
@@ -95,11 +95,11 @@ impl SessionSummary {
         planted!(RetryAsOtherUser, {
             return Ok(rows::get(shard, own, batch)?
                 .into_iter()
-                .chain(rows::get(shard, own.floor_key(), batch)?)
+                .chain(rows::get(shard, own.expired_sessions_key(), batch)?)
                 .collect());
         });
         let mut entries = Vec::new();
-        for (own, anonymous) in [(own, anonymous), (own.floor_key(), anonymous.floor_key())] {
+        for (own, anonymous) in [(own, anonymous), (own.expired_sessions_key(), anonymous.expired_sessions_key())] {
             if own != anonymous {
                 entries.extend(rows::get(shard, own, batch)?);
                 entries.extend(rows::get(shard, anonymous, batch)?);
@@ -153,11 +153,11 @@ impl SessionSummary {
         time: u64,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        if !other.is_used() {
+        if !other.has_session_writes() {
             return Ok(());
         }
         probe!(Retries, "a merge carries client sessions");
-        self.floor = self.floor.max(other.floor);
+        self.stale_number_max = self.stale_number_max.max(other.stale_number_max);
         self.highest_number = self.highest_number.max(other.highest_number);
         self.has_users |= other.has_users;
         self.add_and_prune(shard, table, time, batch)
@@ -165,7 +165,7 @@ impl SessionSummary {
 
     /// Returns the summary for a shard that keeps none of these sessions, but rejects all their sequence numbers.
     pub fn all_expired(self) -> SessionSummary {
-        SessionSummary { floor: self.highest_number, highest_number: self.highest_number, ..SessionSummary::default() }
+        SessionSummary { stale_number_max: self.highest_number, highest_number: self.highest_number, ..SessionSummary::default() }
     }
 
     /// Returns whether the entry count and checksum in this summary match `table`.
@@ -176,7 +176,7 @@ impl SessionSummary {
 
     /// Reads all of the shard's session entries, and verifies them against this summary.
     pub fn load(&self, shard: ShardId, batch: &Batch) -> Result<SessionTable, EngineError> {
-        let table = if self.is_used() { rows::load(shard, batch)? } else { SessionTable::default() };
+        let table = if self.has_session_writes() { rows::load(shard, batch)? } else { SessionTable::default() };
         self.check(shard, &table)?;
         Ok(table)
     }
@@ -185,7 +185,7 @@ impl SessionSummary {
     /// Fails if they do not match this summary.
     pub fn install(&self, shard: ShardId, table: SessionTable, batch: &mut Batch) -> Result<(), EngineError> {
         self.check(shard, &table)?;
-        if self.is_used() {
+        if self.has_session_writes() {
             probe!(Retries, "a split or a snapshot carries client sessions");
             erase(shard, batch)?;
         }
@@ -215,7 +215,7 @@ impl SessionSummary {
             // Reset the entry's time, which is on the clock of the shard that was merged into this one.
             new.insert_if_higher(owner, Entry { time, ..entry });
         }
-        self.floor = self.floor.max(new.prune(time));
+        self.stale_number_max = self.stale_number_max.max(new.prune(time));
         self.pruned_at = time;
         for (owner, entry) in new.0 {
             self.replace_entry(shard, owner, old.0.remove(&owner), Some(entry), batch);

@@ -16,7 +16,7 @@ pub(super) const ENTRIES_MAX: u32 = 4096;
 pub(super) const SESSIONS_KEPT: usize = 3072;
 /// The maximum number of per-user floors left after pruning. A floor is the highest sequence number of a user's expired
 /// sessions.
-const USER_FLOORS_KEPT: usize = 512;
+const USER_SEQUENCE_FLOORS_KEPT: usize = 512;
 
 /// The key of an entry in the session table: a user and a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl SessionKey {
 
     /// Returns the key of the entry that holds this user's floor: the highest sequence number of their expired
     /// sessions.
-    pub fn floor_key(self) -> SessionKey {
+    pub fn expired_sessions_key(self) -> SessionKey {
         SessionKey { session: 0, ..self }
     }
 }
@@ -75,7 +75,7 @@ impl SessionTable {
     pub(super) fn prune(&mut self, time: u64) -> u64 {
         let mut count_by_user = BTreeMap::new();
         let mut sessions = Vec::new();
-        for (owner, entry) in self.newest_first(|owner| owner != owner.floor_key()) {
+        for (owner, entry) in self.newest_first(|owner| owner != owner.expired_sessions_key()) {
             let rank: &mut usize = count_by_user.entry(owner.user).or_default();
             *rank += 1;
             let is_idle = entry.time.saturating_add(IDLE_TIMEOUT_MILLIS) < time;
@@ -86,11 +86,11 @@ impl SessionTable {
         for (index, (is_idle, _, owner, number)) in sessions.into_iter().enumerate() {
             if is_idle || index >= SESSIONS_KEPT {
                 self.0.remove(&owner);
-                self.insert_if_higher(owner.floor_key(), Entry { number, time, result: None });
+                self.insert_if_higher(owner.expired_sessions_key(), Entry { number, time, result: None });
             }
         }
         let mut shared_floor = 0;
-        for (owner, entry) in self.newest_first(|owner| owner == owner.floor_key()).into_iter().skip(USER_FLOORS_KEPT) {
+        for (owner, entry) in self.newest_first(|owner| owner == owner.expired_sessions_key()).into_iter().skip(USER_SEQUENCE_FLOORS_KEPT) {
             self.0.remove(&owner);
             shared_floor = shared_floor.max(entry.number);
         }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{engine::Engine, env::MemoryDisk, types::Rng, wire::WriteId};
 
-const DONE: ConditionResult = ConditionResult { is_done: true, version: None };
+const DONE: ConditionResult = ConditionResult { is_applied: true, version: None };
 
 #[derive(Clone, Copy, Default)]
 struct Shard {
@@ -17,7 +17,7 @@ struct Shard {
 }
 
 impl Shard {
-    fn find(&self, sequence: Sequence, batch: &Batch) -> Result<Option<ConditionResult>, StaleNumber> {
+    fn find_earlier_result(&self, sequence: Sequence, batch: &Batch) -> Result<Option<ConditionResult>, StaleSequenceNumber> {
         self.sessions.find(self.id, sequence, WriteId::in_session(sequence, &()).bytes(), batch).unwrap()
     }
 
@@ -68,7 +68,7 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
                     left.sessions.absorb(left.id, right.sessions, table, time, batch).unwrap();
                 }
                 _ if locks.contains_key(&key) => shard.record(locks.remove(&key).unwrap(), time, batch),
-                _ => match shard.find(sequence, batch) {
+                _ => match shard.find_earlier_result(sequence, batch) {
                     Ok(None) => {
                         assert!(executed.insert(sequence.number), "seed {seed}: {sequence:?} runs twice");
                         locks.insert(key, sequence);
@@ -77,8 +77,8 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
                         assert!(executed.contains(&sequence.number), "seed {seed}: {sequence:?} never ran");
                         retries += 1;
                     }
-                    Err(StaleNumber { next }) => {
-                        assert_eq!(shard.find(Sequence { number: next, ..sequence }, batch), Ok(None));
+                    Err(StaleSequenceNumber { StaleSequenceNumber: next }) => {
+                        assert_eq!(shard.find_earlier_result(Sequence { number: next, ..sequence }, batch), Ok(None));
                         refusals += 1;
                     }
                 },
@@ -101,10 +101,10 @@ fn a_flood_of_sessions_expires_only_those_of_its_user() {
         shard.record(greedy(number), 2, batch);
         assert!(shard.sessions.entry_count < ENTRIES_MAX);
     }
-    assert!(shard.find(greedy(1), batch).is_err());
-    assert_eq!(shard.find(greedy(last - SESSIONS_KEPT as u64), batch), Ok(Some(DONE)));
-    assert_eq!(shard.find(modest, batch), Ok(Some(DONE)));
-    assert_eq!(shard.find(Sequence::new("modest", b"new", 1), batch), Ok(None));
+    assert!(shard.find_earlier_result(greedy(1), batch).is_err());
+    assert_eq!(shard.find_earlier_result(greedy(last - SESSIONS_KEPT as u64), batch), Ok(Some(DONE)));
+    assert_eq!(shard.find_earlier_result(modest, batch), Ok(Some(DONE)));
+    assert_eq!(shard.find_earlier_result(Sequence::new("modest", b"new", 1), batch), Ok(None));
 }
 
 #[test]
@@ -118,5 +118,5 @@ fn used_sequence_numbers_stay_rejected_after_their_user_is_evicted() {
     }
     shard.record(of_user(1000), 2 + IDLE_TIMEOUT_MILLIS, batch);
     assert_eq!(shard.sessions.entry_count, 513);
-    assert!((1..1000).all(|number| shard.find(of_user(number), batch).is_err()));
+    assert!((1..1000).all(|number| shard.find_earlier_result(of_user(number), batch).is_err()));
 }

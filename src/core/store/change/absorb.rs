@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use super::recover::Recoveries;
+use super::recover::QuorumLossRecoveries;
 use crate::{
     planted,
     raft::Refused,
@@ -29,43 +29,43 @@ use crate::{
 pub struct Absorptions {
     /// Shards whose replica is waiting for this store to free the keys of the right shard that it absorbs. The value is
     /// the right shard for which a trace event was last emitted.
-    waiting: BTreeMap<ShardId, Option<ShardId>>,
+    shards_awaiting_free_range: BTreeMap<ShardId, Option<ShardId>>,
 }
 
 impl Absorptions {
     pub fn len(&self) -> usize {
-        self.waiting.len()
+        self.shards_awaiting_free_range.len()
     }
 
     /// Records that the replica of `shard` has paused before an `Absorb` entry, and is waiting for this store to free
     /// the absorbed shard's keys.
     pub fn record_waiting_replica(&mut self, shard: ShardId) {
-        self.waiting.entry(shard).or_default();
+        self.shards_awaiting_free_range.entry(shard).or_default();
     }
 
     /// Returns the shards whose replicas are still waiting for the keys of a merge, and stops tracking the others.
     pub fn waiting_shards(&mut self, replicas: &Replicas) -> Vec<ShardId> {
-        self.waiting
+        self.shards_awaiting_free_range
             .retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.pending_range_claim().is_some()));
-        self.waiting.keys().copied().collect()
+        self.shards_awaiting_free_range.keys().copied().collect()
     }
 
     /// Emits a trace event, only once, that `shard` is waiting for the keys of `right`.
-    pub fn trace_wait(&mut self, shard: ShardId, right: &Shard, out: &mut StoreReady) {
-        let reported = self.waiting.get_mut(&shard).expect("shard is waiting for merge keys");
+    pub fn trace_wait_for_merged_keys(&mut self, shard: ShardId, right: &Shard, out: &mut StoreReady) {
+        let reported = self.shards_awaiting_free_range.get_mut(&shard).expect("shard is waiting for merge keys");
         if reported.replace(right.id) != Some(right.id) {
-            out.trace_events.push(TraceEvent::Merging { shard, right: right.clone() });
+            out.trace_events.push(TraceEvent::ShardMerging { shard, right: right.clone() });
         }
     }
 
     /// Returns whether a replica that is waiting to apply a merge can make progress: either the absorbed shard's keys
     /// are free, or the replicas that still own them can be destroyed.
     #[inline]
-    pub fn has_work(&self, arbiter: &MergeKeyArbiter) -> bool {
-        let can_proceed = |shard, right| arbiter.are_keys_free(shard, right) || !arbiter.old_owners(right).is_empty();
-        self.waiting
+    pub fn has_work(&self, arbiter: &MergeRangeClaimChecker) -> bool {
+        let can_proceed = |shard, right| arbiter.is_merged_range_free(shard, right) || !arbiter.replicas_to_destroy_for(right).is_empty();
+        self.shards_awaiting_free_range
             .keys()
-            .any(|shard| arbiter.awaited_right_shard(*shard).is_some_and(|right| can_proceed(*shard, right)))
+            .any(|shard| arbiter.awaited_merge_source(*shard).is_some_and(|right| can_proceed(*shard, right)))
     }
 }
 
@@ -74,7 +74,7 @@ impl Replica {
     /// Records the epoch version of the sender of `message`, if a merge is waiting for confirmation.
     #[inline]
     pub fn record_member_version(&mut self, message: &RaftMessage) {
-        if let Some(versions) = &mut self.member_versions {
+        if let Some(versions) = &mut self.member_epoch_versions {
             let version = versions.entry(message.from.replica).or_default();
             *version = message.epoch.version.max(*version);
         }
@@ -84,7 +84,7 @@ impl Replica {
     /// first call starts tracking the epochs in their messages.
     pub fn have_all_members_merged(&mut self, merged: &Shard, leader: StoreId) -> bool {
         let Shard { epoch, peers, .. } = merged;
-        let versions = self.member_versions.get_or_insert_default();
+        let versions = self.member_epoch_versions.get_or_insert_default();
         let has_applied = |replica: &ReplicaId| versions.get(replica).is_some_and(|version| *version >= epoch.version);
         let lags = |peer: &Peer| peer.store != leader && !has_applied(&peer.replica);
         planted!(ConfirmMergeByMajority if 2 * peers.iter().filter(|peer| lags(peer)).count() < peers.len(), return true);
@@ -93,20 +93,20 @@ impl Replica {
 }
 
 /// Decides whether a replica may take over the keys of a merged shard, and which replicas must be destroyed first.
-pub struct MergeKeyArbiter<'a> {
+pub struct MergeRangeClaimChecker<'a> {
     pub replicas: &'a Replicas,
     pub keys: &'a KeySpace,
-    pub recoveries: &'a Recoveries,
+    pub quorum_loss_recoveries: &'a QuorumLossRecoveries,
 }
 
-impl MergeKeyArbiter<'_> {
+impl MergeRangeClaimChecker<'_> {
     /// Returns the right-hand shard of a merge, whose keys the replica of `shard` needs before it can apply that merge.
     /// Returns `None` during a recovery whose plan does not include those keys: such a recovery stops applying the log
     /// before the merge.
-    pub fn awaited_right_shard(&self, shard: ShardId) -> Option<&Shard> {
+    pub fn awaited_merge_source(&self, shard: ShardId) -> Option<&Shard> {
         let group = self.replicas.active(shard)?;
         let is_planned = |right: &&Shard| {
-            let mut targets = self.recoveries.targets();
+            let mut targets = self.quorum_loss_recoveries.targets();
             let own = self.keys.range_of(shard);
             targets
                 .any(|target| own.is_some_and(|own| target.range.overlaps(own)) && target.range.overlaps(&right.range))
@@ -118,12 +118,12 @@ impl MergeKeyArbiter<'_> {
     /// did not plan for.
     pub fn stops_before_merge(&self, shard: ShardId) -> bool {
         self.replicas.active(shard).is_some_and(|group| group.pending_range_claim().is_some())
-            && self.awaited_right_shard(shard).is_none()
+            && self.awaited_merge_source(shard).is_none()
     }
 
     /// Returns the shards whose local replicas must be destroyed to free the keys of the merged shard `right`: those
     /// that overlap it, have no newer epoch version, and are not needed by a recovery.
-    pub fn old_owners(&self, right: &Shard) -> Vec<ShardId> {
+    pub fn replicas_to_destroy_for(&self, right: &Shard) -> Vec<ShardId> {
         let version = |owner: ShardId| match self.replicas.state(owner)? {
             ReplicaState::Serving(open) => Some(open.group.machine()?.shard().epoch.version),
             ReplicaState::Quarantined(quarantined) if !quarantined.is_removed && !quarantined.replica.is_none() => {
@@ -137,11 +137,11 @@ impl MergeKeyArbiter<'_> {
             version <= right.epoch.version
         };
         let mut owners = self.keys.shards_in(&right.range);
-        owners.retain(|owner| version(*owner).is_some_and(is_old) && !self.recoveries.has(*owner));
+        owners.retain(|owner| version(*owner).is_some_and(is_old) && !self.quorum_loss_recoveries.needs_rows_of(*owner));
         owners
     }
 
-    pub fn are_keys_free(&self, shard: ShardId, right: &Shard) -> bool {
+    pub fn is_merged_range_free(&self, shard: ShardId, right: &Shard) -> bool {
         planted!(MergeOverLiveReplica, return true);
         self.keys.is_free(shard, &right.range) && self.keys.orphaned_ranges.are_superseded_by(&right.range, right.epoch)
     }
@@ -157,7 +157,7 @@ pub fn precheck_absorb(
 ) -> Option<DataReply> {
     let own = replicas.group(shard)?.machine()?;
     let right_machine =
-        if is_status_check { KvMachine::decode(&right.machine).ok() } else { KvMachine::from_frozen(right) };
+        if is_status_check { KvMachine::decode(&right.encoded_state_machine).ok() } else { KvMachine::from_frozen(right) };
     let invalid = |reason: &str| Some(DataReply::Refused(Refusal::invalid(reason.into())));
     let Some(right) = right_machine.as_ref().map(KvMachine::shard).filter(|right| right.is_valid()) else {
         return invalid("the rows of the frozen shard do not match its checksum");
@@ -165,7 +165,7 @@ pub fn precheck_absorb(
     let end = &own.shard().range.end;
     match own.has_absorbed(right) {
         true => Some(own.merge_status_response().into()),
-        false if !end.is_empty() && *end < right.range.start => Some(RangeReply::Next(end.clone().into()).into()),
+        false if !end.is_empty() && *end < right.range.start => Some(RangeReply::ContinueAt(end.clone().into()).into()),
         false if is_status_check && replicas.machine_if_leader(shard).is_some() => {
             invalid("the left shard has not absorbed the frozen shard")
         }

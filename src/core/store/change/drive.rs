@@ -2,7 +2,7 @@
 //! histories between replicas when those commands are applied.
 
 use super::{
-    absorb::MergeKeyArbiter,
+    absorb::MergeRangeClaimChecker,
     merge::{self, MergeAction},
     split,
 };
@@ -21,13 +21,13 @@ use crate::{
         tokens::Proposer,
     },
     types::{Epoch, Shard, ShardId, TraceEvent},
-    wire::{FrozenShard, RangeReply, Removal, SplitOrMergeCommand},
+    wire::{FrozenShard, RangeReply, RemovalNotice, SplitOrMergeCommand},
 };
 
 impl Store {
     /// Advances the split jobs that are ready: scans their rows and proposes their commands.
     pub(in crate::store) fn work_on_splits(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::with_bytes(split::BUDGET_BYTES.get());
+        let mut budget = Budget::with_bytes(split::SCAN_BYTES_PER_CYCLE.get());
         for shard in self.jobs.splits.runnable_shards() {
             if budget.is_exhausted() {
                 break;
@@ -46,7 +46,7 @@ impl Store {
             }
             let scanned = self.jobs.splits.view_of(shard).unwrap_or(view).clone();
             let end = range.map(|range| range.end.clone()).unwrap_or_default();
-            let rows = (&scanned, &end[..], split::BUDGET_BYTES.get());
+            let rows = (&scanned, &end[..], split::SCAN_BYTES_PER_CYCLE.get());
             let advance = || self.jobs.splits.advance(&mut self.replicas[shard], view, &mut budget, &mut self.cx);
             match self.jobs.readers.try_background_work(BackgroundWork::Splits, rows, advance).map(Option::flatten) {
                 Ok(Some(command)) => {
@@ -85,12 +85,12 @@ impl Store {
         planted!(KeepSnapshotOverSplit, let left_id = shard.id);
         self.jobs.incoming_snapshots.abort(left_id, &mut self.cx.keys);
         planted!(KeepSnapshotOverSplit, let left_id = left.id);
-        self.cx.keys.hold(left.id, &left.range);
+        self.cx.keys.set_owner(left.id, &left.range);
         self.replicas[left.id].idle = None;
         let kept = left.range.clone();
         self.cx.out.trace_events.push(TraceEvent::Split { replica, left, right: shard.clone(), is_leader });
         let local_replica = shard.peer_on(self.cx.id).map(|peer| peer.replica);
-        let was_proposed_here = self.jobs.splits.take_proposed_here(shard.id);
+        let was_proposed_here = self.jobs.splits.take_is_proposed_locally(shard.id);
         let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);
         let is_quarantined = self.replicas.quarantined(shard.id).is_some();
         let Some(replica) =
@@ -102,7 +102,7 @@ impl Store {
                 self.replicas.group(left_id).expect("replica exists after applying a split"),
                 &right,
             );
-            self.release_rows(&rows, None, batch);
+            self.discard_or_orphan_rows(&rows, None, batch);
             return Ok(());
         };
         right.unpack_sessions(batch)?;
@@ -114,7 +114,7 @@ impl Store {
         );
         planted!(ManyFirstLeaders, let was_proposed_here = was_proposed_here || is_leader);
         let first_leader =
-            if was_proposed_here { Some(FirstLeader::Inherit) } else { is_leader.then_some(FirstLeader::Campaign) };
+            if was_proposed_here { Some(FirstLeader::WithoutElection) } else { is_leader.then_some(FirstLeader::Campaign) };
         let parent = &mut self.replicas[left_id];
         let clock = parent.ttl.clock;
         let histories = parent.histories.split(&kept, Some(&shard));
@@ -137,7 +137,7 @@ impl Store {
     /// Advances the merge jobs that are ready to read their rows. `view` must contain everything that the raft groups
     /// have applied.
     pub(in crate::store) fn work_on_merges(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::with_bytes(merge::BUDGET_BYTES.get());
+        let mut budget = Budget::with_bytes(merge::MERGE_BYTES_PER_CYCLE.get());
         let runnable: Vec<_> =
             self.jobs.merges.runnable_shards(&self.replicas, self.jobs.consistent_snapshots.is_paused()).collect();
         for shard in runnable {
@@ -156,7 +156,7 @@ impl Store {
                 Ok(Some(MergeAction::Done) | None) => {}
                 Ok(Some(MergeAction::TooLarge)) => self.replicas[shard].idle = None,
                 Ok(Some(MergeAction::Freeze { epoch_version, stats })) => {
-                    let token = self.propose(shard, &Command::Freeze { epoch_version, stats }, Proposer::Freeze);
+                    let token = self.propose(shard, &Command::Freeze { epoch_version, stats }, Proposer::FreezeForMerge);
                     self.jobs.merges.on_proposed(shard, token, &mut self.cx);
                 }
                 Err(EngineError::CorruptValue(_)) => {
@@ -182,32 +182,32 @@ impl Store {
         // also holds keys that the left shard did not take over, and must keep their rows.
         let epoch = Epoch { version: frozen.epoch.version, ..Epoch::MERGED };
         for peer in frozen.peers {
-            let removal = Removal { shard, replica: peer.replica, epoch };
+            let removal = RemovalNotice { shard, replica: peer.replica, epoch };
             match peer.store == self.cx.id {
                 true => self.on_removal_from_peer(removal),
-                false => self.cx.out.send_before_commit.push(Send::Removed { to: peer.store, removal }),
+                false => self.cx.out.send_before_commit.push(Send::ReplicaRemovedNotice { to: peer.store, removal }),
             }
         }
     }
 
-    pub(in crate::store) fn merge_key_arbiter(&self) -> MergeKeyArbiter<'_> {
-        MergeKeyArbiter { replicas: &self.replicas, keys: &self.cx.keys, recoveries: &self.jobs.recoveries }
+    pub(in crate::store) fn merge_key_arbiter(&self) -> MergeRangeClaimChecker<'_> {
+        MergeRangeClaimChecker { replicas: &self.replicas, keys: &self.cx.keys, quorum_loss_recoveries: &self.jobs.recoveries }
     }
 
     /// Frees the key ranges that replicas need to apply a merge. A replica whose keys are free applies its merge in the
     /// same write batch.
-    pub(in crate::store) fn free_keys_for_merges(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+    pub(in crate::store) fn free_ranges_for_merges(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         for shard in self.jobs.absorptions.waiting_shards(&self.replicas) {
-            let Some(right) = self.merge_key_arbiter().awaited_right_shard(shard).cloned() else { continue };
-            let owners = self.merge_key_arbiter().old_owners(&right);
+            let Some(right) = self.merge_key_arbiter().awaited_merge_source(shard).cloned() else { continue };
+            let owners = self.merge_key_arbiter().replicas_to_destroy_for(&right);
             probe!(SplitsAndMerges, !owners.is_empty(), "a store destroys the replica of a shard that is merged");
-            self.jobs.absorptions.trace_wait(shard, &right, &mut self.cx.out);
+            self.jobs.absorptions.trace_wait_for_merged_keys(shard, &right, &mut self.cx.out);
             owners.into_iter().for_each(|owner| self.mark_removed(owner, Some(right.range.clone())));
             for owner in self.jobs.incoming_snapshots.older_overlapping(&right) {
                 self.jobs.incoming_snapshots.abort(owner, &mut self.cx.keys);
             }
-            if !self.merge_key_arbiter().are_keys_free(shard, &right) {
+            if !self.merge_key_arbiter().is_merged_range_free(shard, &right) {
                 continue;
             }
             // Rows that former replicas left in the merged range are deleted directly below. Do not register their
@@ -232,7 +232,7 @@ impl Store {
         let group = self.replicas.group(left.id).expect("replica exists after applying a merge");
         let replica = group.replica();
         let is_leader = group.is_leader();
-        self.cx.keys.hold(left.id, &left.range);
+        self.cx.keys.set_owner(left.id, &left.range);
         let merged = &mut self.replicas[left.id];
         merged.histories.merge(&right.range.start, revision);
         self.jobs.ttls.scan_from(merged, &right.range.start, &self.cx);
@@ -250,7 +250,7 @@ impl Store {
         let replica = &mut self.replicas[shard];
         let Some(merged) = replica.machine_if_leader().map(KvMachine::shard).cloned() else { return };
         if replica.have_all_members_merged(&merged, self.cx.id) && !self.jobs.consistent_snapshots.is_paused() {
-            replica.member_versions = None;
+            replica.member_epoch_versions = None;
             self.propose(shard, &Command::ConfirmMerge { epoch_version: merged.epoch.version }, Proposer::ConfirmMerge);
         } else {
             self.with_group(shard, Group::wake);
@@ -291,9 +291,9 @@ impl Store {
             match replica.machine_if_leader() {
                 Some(machine) if machine.is_frozen() => self.jobs.merges.begin(shard, None, &self.replicas, &self.cx),
                 Some(machine) if machine.has_unconfirmed_merge() => self.confirm_merge(shard),
-                _ => replica.member_versions = None,
+                _ => replica.member_epoch_versions = None,
             }
         }
-        self.sweep();
+        self.sweep_range_tombstones();
     }
 }

@@ -32,7 +32,7 @@ enum CheckProgress {
     /// The scan continues at this key.
     ResumeAt(Vec<u8>),
     /// The scan hit a corrupt value at this key, and resumes when Prophet repeats the order.
-    Paused(Vec<u8>),
+    PausedAtKey(Vec<u8>),
     Done,
 }
 
@@ -43,11 +43,11 @@ pub struct LastCopyChecks(BTreeMap<ShardId, LastCopyCheck>);
 impl LastCopyChecks {
     /// Returns whether the leader has verified all its rows, so that it may remove a voter as Prophet's `order`
     /// demands. If not, starts or resumes the scan, and relies on Prophet to repeat the order.
-    pub fn may_remove(&mut self, order: OperatorCommand, now: Instant) -> bool {
+    pub fn may_remove_voter(&mut self, order: OperatorCommand, now: Instant) -> bool {
         let OperatorCommand { shard, conf_ver, .. } = order;
         let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
             Some(LastCopyCheck { progress: CheckProgress::Done, .. }) => return true,
-            Some(LastCopyCheck { progress: CheckProgress::ResumeAt(key) | CheckProgress::Paused(key), .. }) => {
+            Some(LastCopyCheck { progress: CheckProgress::ResumeAt(key) | CheckProgress::PausedAtKey(key), .. }) => {
                 CheckProgress::ResumeAt(key)
             }
             None => CheckProgress::ResumeAt(Vec::new()),
@@ -91,8 +91,8 @@ impl LastCopyChecks {
                 match readers.try_background_work(BackgroundWork::LastCopyChecks, rows, || catch_replica_fault(read)) {
                     Ok(None) => break,
                     Ok(Some(Ok(progress))) => progress,
-                    Ok(Some(Err(_))) => CheckProgress::Paused(from.clone()),
-                    Err(EngineError::CorruptValue(key)) => CheckProgress::Paused(key.into()),
+                    Ok(Some(Err(_))) => CheckProgress::PausedAtKey(from.clone()),
+                    Err(EngineError::CorruptValue(key)) => CheckProgress::PausedAtKey(key.into()),
                     Err(error) => return Err(error),
                 };
             let (order, received_at) = check.order;

@@ -31,7 +31,7 @@ use crate::{
         },
     },
     types::{Epoch, Instant, KeyRange, Peer, Shard, ShardId, StaleMessage},
-    wire::{MembershipQuery, RaftMessage, Removal},
+    wire::{MembershipQuery, RaftMessage, RemovalNotice},
 };
 
 impl Store {
@@ -40,7 +40,7 @@ impl Store {
         let free = self.cx.keys.range_of(shard.id).is_none() && self.cx.keys.is_free(shard.id, &shard.range);
         let is_new = shard.peer_on(self.cx.id).is_some_and(|peer| !self.was_destroyed(shard.id, peer.replica));
         if free && is_new {
-            self.lifecycle.pending_creations.push(PendingCreation::First(shard));
+            self.lifecycle.pending_creations.push(PendingCreation::FirstOfNewShard(shard));
         }
     }
 
@@ -49,12 +49,12 @@ impl Store {
     pub(in crate::store) fn admit_message(&mut self, message: &RaftMessage) -> bool {
         let shard = message.shard;
         self.record_contact(message.from.store);
-        if message.to.store != self.cx.id || self.is_fenced(message.to.replica) {
+        if message.to.store != self.cx.id || self.predates_last_restore(message.to.replica) {
             return false;
         }
         if self.was_destroyed(shard, message.to.replica) {
             probe!(Membership, "a message arrives for a destroyed replica");
-            self.trace_stale(shard, StaleMessage::Destroyed);
+            self.trace_stale(shard, StaleMessage::ForDestroyedReplica);
             return false;
         }
         if self.reject_removed_sender(message) {
@@ -66,7 +66,7 @@ impl Store {
             && let Some(group) = replica.group().filter(|group| group.replica() == message.to.replica)
         {
             if group.machine().is_some() {
-                replica.max_peer_version = replica.max_peer_version.max(message.epoch.version);
+                replica.max_peer_epoch_version = replica.max_peer_epoch_version.max(message.epoch.version);
             }
             return true;
         }
@@ -125,7 +125,7 @@ impl Store {
     }
 
     fn buffer_early_message(&mut self, message: RaftMessage) {
-        self.trace_stale(message.shard, StaleMessage::Early);
+        self.trace_stale(message.shard, StaleMessage::ReplicaNotCreatedYet);
         probe!(Membership, "a message arrives before the split that creates its replica");
         self.lifecycle.early_messages.buffer(message);
     }
@@ -139,14 +139,14 @@ impl Store {
 
     /// Handles a peer's report that a replica on this store was removed. The peer has data, so the report also proves
     /// that its keys have another copy.
-    pub(in crate::store) fn on_removal_from_peer(&mut self, removal: Removal) {
+    pub(in crate::store) fn on_removal_from_peer(&mut self, removal: RemovalNotice) {
         self.on_removal(removal, self.range_of_peer(removal.shard, removal.epoch));
     }
 
     /// Marks the local replica as removed, if `removal` applies to it. `copied` is the part of its key range that is
     /// known to have another copy.
-    pub(in crate::store) fn on_removal(&mut self, removal: Removal, copied: Option<KeyRange>) {
-        let Removal { shard, replica, epoch } = removal;
+    pub(in crate::store) fn on_removal(&mut self, removal: RemovalNotice, copied: Option<KeyRange>) {
+        let RemovalNotice { shard, replica, epoch } = removal;
         let was_destroyed = self.was_destroyed(shard, replica);
         if let Some(group) = self.replicas.active(shard) {
             let is_target = group.replica() == replica && epoch.conf_ver > group.conf_ver();
@@ -177,8 +177,8 @@ impl Store {
         if is_member || !is_older {
             return false;
         }
-        let removal = Removal { shard: shard.id, replica: message.from.replica, epoch: shard.epoch };
-        self.cx.out.send_before_commit.push(Send::Removed { to: message.from.store, removal });
+        let removal = RemovalNotice { shard: shard.id, replica: message.from.replica, epoch: shard.epoch };
+        self.cx.out.send_before_commit.push(Send::ReplicaRemovedNotice { to: message.from.store, removal });
         true
     }
 
@@ -189,7 +189,7 @@ impl Store {
             // A replica can be elected with its own removal in its log. The others may not know yet that the removal is
             // committed, and may need its vote. A leader therefore stays until the next leader or Prophet reports the
             // removal.
-            if !group.is_leader() && !self.is_fenced(removed.replica) {
+            if !group.is_leader() && !self.predates_last_restore(removed.replica) {
                 // Assume that the rows have another copy only if the group knows a leader. After a restart, the removal
                 // may be replayed from the local log when the peers no longer exist.
                 let has_leader = !group.leadership().0.is_none();
@@ -198,8 +198,8 @@ impl Store {
         } else if group.is_leader() {
             planted!(LingeringLearner if removed.role == crate::types::PeerRole::Learner, return);
             let epoch = group.machine().expect("replica has data after a membership change").shard().epoch;
-            let removal = Removal { shard, replica: removed.replica, epoch };
-            self.cx.out.send_after_commit.push(Send::Removed { to: removed.store, removal });
+            let removal = RemovalNotice { shard, replica: removed.replica, epoch };
+            self.cx.out.send_after_commit.push(Send::ReplicaRemovedNotice { to: removed.store, removal });
         }
     }
 
@@ -229,7 +229,7 @@ impl Store {
             all.map(|(shard, group)| MembershipQuery { shard, replica: group.replica(), conf_ver: group.conf_ver() });
         let queries: Vec<_> = queries.chain(self.replicas.quarantined_member_queries()).collect();
         // Check again soon: replicas from before a restore occupy the space that their successors need.
-        if queries.iter().any(|query| self.is_fenced(query.replica)) {
+        if queries.iter().any(|query| self.predates_last_restore(query.replica)) {
             self.check_membership_soon();
         }
         planted!(LingeringLearner, return);

@@ -32,7 +32,7 @@ use crate::{
 
 /// The maximum bytes of rows that all merges together read per ready cycle. A shard that is already being read is
 /// finished even if it exceeds the limit.
-pub const BUDGET_BYTES: Threshold<u64> = threshold!("merge-slice-bytes", 256 << 10);
+pub const MERGE_BYTES_PER_CYCLE: Threshold<u64> = threshold!("merge-slice-bytes", 256 << 10);
 /// The bytes counted per row in addition to its key and content.
 const ROW_OVERHEAD_BYTES: usize = 8;
 /// How long a merge that an administrator requested may hold back new writes while pending ones drain, before the shard
@@ -51,7 +51,7 @@ enum MergeStage {
     /// The store's next ready cycle sends the frozen shard to its left neighbour.
     Sending,
     /// The frozen shard's rows were sent to its left neighbour, whose response is pending.
-    Sent,
+    AwaitingResponse,
     /// Waiting for the retry delay before sending again.
     BackingOff,
 }
@@ -164,7 +164,7 @@ impl Merges {
         let runnable = self.jobs.iter().filter(move |(shard, job)| match job.stage {
             MergeStage::CheckingSize => !are_writes_paused && (job.ticket.is_none() || !has_writes(**shard)),
             MergeStage::Sending => true,
-            MergeStage::Freezing(_) | MergeStage::Sent | MergeStage::BackingOff => false,
+            MergeStage::Freezing(_) | MergeStage::AwaitingResponse | MergeStage::BackingOff => false,
         });
         runnable.map(|(shard, _)| *shard)
     }
@@ -186,7 +186,7 @@ impl Merges {
             "{shard}: merge job is not runnable"
         );
         if job.absorbed_at.is_some() {
-            let right = FrozenShard { machine: job.machine.encode_metadata().into(), rows: Vec::new() };
+            let right = FrozenShard { encoded_state_machine: job.machine.encode_metadata().into(), rows: Vec::new() };
             self.send_frozen(shard, right, true, cx);
             return Ok(MergeAction::Done);
         }
@@ -197,7 +197,7 @@ impl Merges {
             self.abort(shard, "has changed its leader or key range", &mut cx.out);
             return Ok(MergeAction::Done);
         };
-        let is_pinned = || machine.is_pinned() || cx.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
+        let is_pinned = || machine.is_start_key_pinned() || cx.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
         let must_keep_boundary = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
         planted!(MergePinned, let must_keep_boundary = false);
         if must_keep_boundary {
@@ -220,7 +220,7 @@ impl Merges {
         };
         let mut copy = machine.clone().pack_sessions(view)?;
         copy.advance_frozen(time);
-        let right = FrozenShard { machine: copy.encode_metadata().into(), rows };
+        let right = FrozenShard { encoded_state_machine: copy.encode_metadata().into(), rows };
         if KvMachine::from_frozen(&right).is_none() {
             return Err(EngineError::CorruptRow(format!("the rows of {shard} do not match its checksum")));
         }
@@ -242,7 +242,7 @@ impl Merges {
         assert!(self.jobs[&shard].machine.is_frozen(), "{shard} is sent to its neighbour before it is frozen");
         let start = Bytes::from(self.jobs[&shard].machine.shard().range.start.clone());
         cx.out.send_before_commit.push(Send::Absorb { shard, start, right: Box::new(right), is_status_check });
-        self.set_stage(shard, MergeStage::Sent, cx.now);
+        self.set_stage(shard, MergeStage::AwaitingResponse, cx.now);
     }
 
     /// Handles the outcome of a `Freeze` proposal.
@@ -270,8 +270,8 @@ impl Merges {
         replicas: &Replicas,
         cx: &mut Context,
     ) -> Option<Shard> {
-        let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, MergeStage::Sent))?;
-        let is_absorbed = matches!(response, Some(RangeReply::Done | RangeReply::Unconfirmed));
+        let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, MergeStage::AwaitingResponse))?;
+        let is_absorbed = matches!(response, Some(RangeReply::Done | RangeReply::MergeUnconfirmed));
         job.absorbed_at = is_absorbed.then(|| job.absorbed_at.unwrap_or(cx.now));
         let frozen = replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
         let unknown = || DataReply::Unknown(format!("{shard} is frozen, but its left neighbour has not responded yet"));
@@ -297,7 +297,7 @@ impl Merges {
                 (MergeStage::BackingOff, age) if age >= RETRY_DELAY => job.stage = MergeStage::Sending,
                 (MergeStage::CheckingSize, age) if age > DRAIN_TIMEOUT => timed_out.push(*shard),
                 (MergeStage::Freezing(_), _) if replicas.group(*shard).is_none() => timed_out.push(*shard),
-                (MergeStage::Sent, age) if age > RESPONSE_TIMEOUT => timed_out.push(*shard),
+                (MergeStage::AwaitingResponse, age) if age > RESPONSE_TIMEOUT => timed_out.push(*shard),
                 _ => {}
             }
         }

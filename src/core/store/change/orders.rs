@@ -16,7 +16,7 @@ impl Store {
     /// Executes Prophet's orders. More are likely to follow, so the store polls for orders at every tick for a while.
     pub(in crate::store) fn execute_orders(&mut self, orders: Vec<OperatorCommand>) {
         if !orders.is_empty() {
-            self.reports.timers.fast_poll_until = self.cx.now + self.shard_heartbeat_interval() * 2;
+            self.reports.timers.poll_every_tick_until = self.cx.now + self.shard_heartbeat_interval() * 2;
         }
         orders.into_iter().for_each(|order| self.execute_order(order));
     }
@@ -35,7 +35,7 @@ impl Store {
         planted!(ExecuteStaleOperator, let conf_ver = current.unwrap_or(conf_ver));
         let Some(current) = current.filter(|current| *current == conf_ver) else {
             probe!(Membership, "an order of Prophet arrives for an older membership");
-            return self.trace_stale(shard, StaleMessage::OutdatedOrder);
+            return self.trace_stale(shard, StaleMessage::OutdatedOperatorStep);
         };
         if !group.is_leader() {
             return;
@@ -48,11 +48,11 @@ impl Store {
                 && voters.len() <= self.cx.config.settings.max_replicas.max(REDUNDANT_VOTERS_MIN)
         };
         if matches!(step, ShardStep::Remove(peer) if peer.replica != group.replica() && is_last(peer))
-            && !self.jobs.last_copy_checks.may_remove(OperatorCommand { shard, conf_ver: current, step }, self.cx.now)
+            && !self.jobs.last_copy_checks.may_remove_voter(OperatorCommand { shard, conf_ver: current, step }, self.cx.now)
         {
             return;
         }
-        let token = self.cx.tokens.issue();
+        let token = self.cx.proposal_tokens.issue();
         self.with_group(shard, |group| execute_step(group, token, current, step));
         self.mark_dirty(shard);
     }
@@ -61,8 +61,8 @@ impl Store {
 fn execute_step(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: ShardStep) {
     let caught_up = group.status().caught_up;
     match step {
-        ShardStep::Put(peer) if peer.role == PeerRole::Voter && !caught_up.contains(&peer.replica) => {}
-        ShardStep::Put(peer) => {
+        ShardStep::PutPeer(peer) if peer.role == PeerRole::Voter && !caught_up.contains(&peer.replica) => {}
+        ShardStep::PutPeer(peer) => {
             let _ = group.propose(token, &Command::ChangePeer { conf_ver, peer });
         }
         // A leader cannot remove itself, so transfer leadership. The next leader will receive the order.
@@ -70,7 +70,7 @@ fn execute_step(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: S
         ShardStep::Remove(peer) => {
             let _ = group.propose(token, &Command::RemovePeer { conf_ver, replica: peer.replica });
         }
-        ShardStep::TransferLeader(peer) if caught_up.contains(&peer.replica) => group.transfer_if_stable(peer.replica),
+        ShardStep::TransferLeader(peer) if caught_up.contains(&peer.replica) => group.transfer_leadership_if_stable(peer.replica),
         ShardStep::TransferLeader(_) => {}
     }
 }

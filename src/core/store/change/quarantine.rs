@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// The maximum number of quarantined replicas in one report. The rest are reported once these have been replaced.
-const QUARANTINE_REPORT_MAX: usize = 1024;
+const REPORTED_QUARANTINED_REPLICAS_MAX: usize = 1024;
 
 impl Store {
     pub(in crate::store) fn quarantine_all(&mut self, failed: Vec<(ShardId, String)>) {
@@ -53,9 +53,9 @@ impl Store {
         let range = descriptor.as_ref().map(|shard| &shard.range);
         let is_free = |range: &&KeyRange| self.cx.keys.is_free(shard, range);
         if let Some(range) = range.filter(is_free) {
-            self.cx.keys.hold(shard, range);
+            self.cx.keys.set_owner(shard, range);
         }
-        let (replica, first_conf_ver) = row.map_or((ReplicaId::NONE, 0), |row| (row.replica, row.first_conf_ver));
+        let (replica, first_conf_ver) = row.map_or((ReplicaId::NONE, 0), |row| (row.replica, row.conf_ver_at_creation));
         let version = descriptor.as_ref().map_or(0, |shard| shard.epoch.version);
         let peers = descriptor.map(|shard| shard.peers).unwrap_or_default();
         let quarantined =
@@ -66,7 +66,7 @@ impl Store {
     /// Schedules an immediate heartbeat to Prophet and a status update, after the set of quarantined replicas has
     /// changed.
     pub(in crate::store) fn on_quarantine_changed(&mut self) {
-        self.reports.status.quarantine_changed();
+        self.reports.status.mark_quarantine_changed();
         self.reports.timers.store_heartbeat = self.cx.now;
     }
 }
@@ -81,18 +81,18 @@ impl Replicas {
     /// Returns the quarantined replicas to list in the store heartbeat, ordered by shard id.
     pub fn quarantined_for_heartbeat(&self) -> Vec<(ShardId, ReplicaId)> {
         let all = self.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.replica));
-        all.take(QUARANTINE_REPORT_MAX).collect()
+        all.take(REPORTED_QUARANTINED_REPLICAS_MAX).collect()
     }
 
     /// Returns the shards that are quarantined here and also have a replica on `store`.
     pub fn quarantined_shared_with(&self, store: StoreId) -> Vec<ShardId> {
         let shared = |quarantined: &Quarantined| quarantined.peers.iter().any(|peer| peer.store == store);
         let all = self.all_quarantined().filter(|(_, quarantined)| shared(quarantined));
-        all.map(|(shard, _)| shard).take(QUARANTINE_REPORT_MAX).collect()
+        all.map(|(shard, _)| shard).take(REPORTED_QUARANTINED_REPLICAS_MAX).collect()
     }
 
     /// Returns the stores that host a peer of any quarantined replica.
-    pub fn quarantine_neighbours(&self) -> impl Iterator<Item = StoreId> {
+    pub fn stores_of_quarantined_peers(&self) -> impl Iterator<Item = StoreId> {
         self.all_quarantined().flat_map(|(_, quarantined)| quarantined.peers.iter().map(|peer| peer.store))
     }
 

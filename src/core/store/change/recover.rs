@@ -34,7 +34,7 @@ const LIVE_SHARDS_MAX: usize = 1024;
 
 /// The state of a store's recoveries from quorum loss.
 #[derive(Default)]
-pub struct Recoveries {
+pub struct QuorumLossRecoveries {
     /// Recoveries that are waiting for their source replica to apply its log, by source shard.
     pending: BTreeMap<ShardId, Recovery>,
     /// Shards that the next ready cycle rebuilds from an orphaned range (rows kept from a former replica), each with
@@ -47,7 +47,7 @@ pub struct Recoveries {
     live_shards: BTreeMap<ShardId, (KeyRange, Instant)>,
 }
 
-impl Recoveries {
+impl QuorumLossRecoveries {
     pub fn len(&self) -> usize {
         self.pending.len()
     }
@@ -57,7 +57,7 @@ impl Recoveries {
     }
 
     /// Returns whether a pending recovery needs the rows of `shard`.
-    pub fn has(&self, shard: ShardId) -> bool {
+    pub fn needs_rows_of(&self, shard: ShardId) -> bool {
         self.pending.contains_key(&shard)
     }
 
@@ -96,7 +96,7 @@ impl Recoveries {
 impl Store {
     /// Returns whether `replica` predates the last restore. Such a replica does not participate in raft. It is kept
     /// even if its own log removes it, because the volume snapshots of the other nodes may lack its successor.
-    pub(in crate::store) fn is_fenced(&self, replica: ReplicaId) -> bool {
+    pub(in crate::store) fn predates_last_restore(&self, replica: ReplicaId) -> bool {
         replica < self.cx.config.min_unfenced_replica
     }
 
@@ -170,7 +170,7 @@ impl Store {
         }
         let mut sources = vec![recovery.shard];
         sources.extend(recovery.new_shards.iter().map(|shard| shard.id));
-        sources.retain(|shard| self.is_source(*shard, &recovery));
+        sources.retain(|shard| self.is_recovery_source(*shard, &recovery));
         sources.dedup();
         if sources.is_empty() {
             if self.replicas.active(recovery.shard).is_some_and(|group| group.replica() == recovery.replica) {
@@ -182,7 +182,7 @@ impl Store {
             let recovers =
                 |shard: &Shard| TraceEvent::RecoveryForced { range: shard.range.clone(), epoch: shard.epoch };
             self.cx.out.trace_events.extend(self.replicas.descriptor(shard).map(recovers));
-            self.with_group(shard, Group::leave_and_commit_all);
+            self.with_group(shard, Group::leave_and_commit_whole_log);
             self.mark_dirty(shard);
         }
         self.jobs.recoveries.pending.insert(recovery.shard, recovery);
@@ -190,7 +190,7 @@ impl Store {
 
     /// Returns whether the replica of `shard` provides data for `recovery`: it is the replica that Prophet chose, or
     /// was created by a split in that replica's log.
-    fn is_source(&self, shard: ShardId, recovery: &Recovery) -> bool {
+    fn is_recovery_source(&self, shard: ShardId, recovery: &Recovery) -> bool {
         let Some(group) = self.replicas.active(shard) else { return false };
         let Some(machine) = group.machine() else { return false };
         let is_older = |target: &Shard| machine.shard().epoch.quorum_losses() < target.epoch.quorum_losses();
@@ -203,7 +203,7 @@ impl Store {
     /// a shard from the rows kept from a former replica.
     pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for (replica, target) in std::mem::take(&mut self.jobs.recoveries.orphan_recoveries) {
-            self.recover_from_orphan(replica, target, batch)?;
+            self.recover_from_orphaned_range(replica, target, batch)?;
         }
         for (id, recovery) in self.jobs.recoveries.pending.clone() {
             if self.replicas.quarantined(id).is_some() {
@@ -225,7 +225,7 @@ impl Store {
             let mut by_source: BTreeMap<ShardId, Vec<Shard>> = BTreeMap::new();
             for target in &recovery.new_shards {
                 let holder = self.cx.keys.shards_in(&target.range).first().copied();
-                if let Some(source) = holder.filter(|holder| self.is_source(*holder, &recovery)) {
+                if let Some(source) = holder.filter(|holder| self.is_recovery_source(*holder, &recovery)) {
                     by_source.entry(source).or_default().push(target.clone());
                 }
             }
@@ -266,7 +266,7 @@ impl Store {
         let rows = OrphanedRange::new(old, old.machine().expect("source replica has data"));
         self.cx.keys.release(source);
         for rest in rows.range().subtract(shards.iter().map(|shard| shard.range.clone()).collect()) {
-            self.release_rows(&rows.narrowed_to(rest), None, batch);
+            self.discard_or_orphan_rows(&rows.narrowed_to(rest), None, batch);
         }
         for target in shards {
             self.create_successor(&rows, old.term_and_applied_index(), target, batch)?;
@@ -277,7 +277,7 @@ impl Store {
 
     /// Creates a replica of `target` from the rows that the store kept when it destroyed `replica` (an orphaned range).
     /// Does nothing if another replica or owner conflicts with it; Prophet will repeat the order.
-    fn recover_from_orphan(&mut self, replica: ReplicaId, target: Shard, batch: &mut Batch) -> Result<(), EngineError> {
+    fn recover_from_orphaned_range(&mut self, replica: ReplicaId, target: Shard, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(orphan) = self.cx.keys.orphaned_ranges.at_start_of(&target.range, replica) else { return Ok(()) };
         let shared = orphan.range().intersection(&target.range).expect("orphaned range contains the start key");
         let is_id_free =
@@ -305,7 +305,7 @@ impl Store {
         Shard { id, range, epoch, peers }: Shard,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let machine = &KvMachine::decode(&rows.machine)?;
+        let machine = &KvMachine::decode(&rows.encoded_machine)?;
         // The surviving rows may cover a different range than Prophet planned: the log may contain a split that Prophet
         // did not know about, or may lack a merge.
         let shared = range.intersection(rows.range()).expect("source rows overlap the target range");
@@ -345,7 +345,7 @@ impl Store {
 
 /// Returns whether a peer has shown a newer epoch version than `replica` has, because of a split or a merge.
 fn has_missed_range_change(replica: &Replica) -> bool {
-    replica.machine().is_some_and(|machine| machine.shard().epoch.version < replica.max_peer_version)
+    replica.machine().is_some_and(|machine| machine.shard().epoch.version < replica.max_peer_epoch_version)
 }
 
 /// Returns whether the replica is not a voter. A learner does not notice that its leader has stepped down, because

@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// The bytes of rows that all split jobs together read per ready cycle.
-pub const BUDGET_BYTES: Threshold<u64> = threshold!("split-slice-bytes", 256 << 10);
+pub const SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("split-slice-bytes", 256 << 10);
 /// The maximum number of concurrent split jobs. Further oversized shards wait.
 const JOBS_MAX: Threshold<usize> = threshold!("split-jobs", 64);
 /// A split job is dropped if it waits longer than this for Prophet or for a proposal.
@@ -110,7 +110,7 @@ enum ScanProgress {
     /// The ready cycle's budget is exhausted, and rows may remain.
     More,
     /// The scan stopped because it found this split key.
-    Stopped(Vec<u8>),
+    FoundSplitKey(Vec<u8>),
     /// The scan has reached the end of its range.
     Finished,
 }
@@ -146,9 +146,9 @@ impl SplitScan {
             let (key, RowHeader { row, stats, bytes }) = row?;
             // Never split at an internal row. Each transaction has a new primary lock, so such splits would produce
             // empty shards endlessly.
-            if !row.is_private(&key) {
+            if !row.is_hidden_from_clients(&key) {
                 if let Some(boundary) = stop(self, &key)? {
-                    return Ok(ScanProgress::Stopped(boundary));
+                    return Ok(ScanProgress::FoundSplitKey(boundary));
                 }
                 self.key_count += 1;
                 self.last_key.clone_from(&key);
@@ -171,7 +171,7 @@ pub struct Splits {
     jobs: BTreeMap<ShardId, SplitJob>,
     /// The new shards of splits that this store proposed. An entry lives from the proposal's outcome until the same
     /// ready cycle creates the replica.
-    proposed_here: BTreeSet<ShardId>,
+    new_shards_proposed_locally: BTreeSet<ShardId>,
     /// Shards whose split failed, each with the earliest time for a retry. An entry outlives the replica, since
     /// retiring a replica aborts its split.
     retry_at: BTreeMap<ShardId, Instant>,
@@ -181,7 +181,7 @@ impl Splits {
     /// Returns the number of pending items: split jobs, their proposals, and applied splits whose new replica is not
     /// created yet.
     pub fn len(&self) -> usize {
-        self.jobs.len() + self.jobs.values().filter(|job| job.proposal.is_some()).count() + self.proposed_here.len()
+        self.jobs.len() + self.jobs.values().filter(|job| job.proposal.is_some()).count() + self.new_shards_proposed_locally.len()
     }
 
     /// Returns whether `shard` is being split.
@@ -207,7 +207,7 @@ impl Splits {
             else {
                 continue;
             };
-            let is_single = replica.single_key_stats == Some(machine.stats());
+            let is_single = replica.stats_when_unsplittable == Some(machine.stats());
             let must_wait = is_single || self.jobs.contains_key(&shard) || self.retry_at.contains_key(&shard);
             let must_wait = must_wait || machine.has_pending_range_work() || is_merging(shard);
             if must_wait || machine.shard().peer(replica.id()).is_none() {
@@ -306,7 +306,7 @@ impl Splits {
                 (job.stage, job.since) = (SplitStage::Counting(ids, None), cx.now);
             }
             (SplitStage::Splitting(new), Outcome::Applied(Reply::DescriptorChanged(_))) => {
-                self.proposed_here.insert(new);
+                self.new_shards_proposed_locally.insert(new);
                 let ticket = self.jobs.remove(&shard).and_then(|job| job.ticket);
                 let reply = DataReply::Done(OpResult::Written(Written::DONE));
                 cx.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
@@ -371,7 +371,7 @@ impl Splits {
             return Ok(Some(command));
         }
         self.search(replica, view, budget, cx)?;
-        self.count(shard, view, budget, cx)
+        self.count_left_half(shard, view, budget, cx)
     }
 
     /// Determines the split key, and then requests ids from Prophet.
@@ -397,12 +397,12 @@ impl Splits {
                 };
                 let boundary = match scan.read(budget, &stop)? {
                     ScanProgress::More => return Ok(()),
-                    ScanProgress::Stopped(boundary) => Some(boundary),
+                    ScanProgress::FoundSplitKey(boundary) => Some(boundary),
                     ScanProgress::Finished if scan.key_count < 2 => None,
                     ScanProgress::Finished => valid_split_key(&scan.view, range, &scan.last_key)?,
                 };
                 if boundary.is_none() {
-                    replica.single_key_stats = Some(scan.stats);
+                    replica.stats_when_unsplittable = Some(scan.stats);
                 }
                 boundary
             }
@@ -420,7 +420,7 @@ impl Splits {
     }
 
     /// Counts the rows left of the split key within `budget`, and returns the `Split` command once all are counted.
-    fn count(
+    fn count_left_half(
         &mut self,
         shard: ShardId,
         view: &View,
@@ -452,8 +452,8 @@ impl Splits {
     }
 
     /// Returns whether this store proposed the split that creates the shard `new`. Returns true only once per split.
-    pub fn take_proposed_here(&mut self, new: ShardId) -> bool {
-        self.proposed_here.remove(&new)
+    pub fn take_is_proposed_locally(&mut self, new: ShardId) -> bool {
+        self.new_shards_proposed_locally.remove(&new)
     }
 
     /// Returns whether a split job can advance in the next ready cycle, provided that writes are not paused.

@@ -86,7 +86,7 @@ impl GapReader<'_> {
 
     fn bisect(&mut self, mut failing: Vec<u8>, mut working: Vec<u8>) -> Result<Vec<u8>, EngineError> {
         for _ in 0..BISECTION_STEPS {
-            let middle = middle(&failing, &working);
+            let middle = midpoint_key(&failing, &working);
             if self.is_readable_at(&middle)? { working = middle } else { failing = middle }
         }
         let first = self.view.scan_previews(Table::Data, &working, &[])?.next();
@@ -95,7 +95,7 @@ impl GapReader<'_> {
 }
 
 /// Returns the key halfway between `low` and `high`, treating keys as base-256 fractions.
-fn middle(low: &[u8], high: &[u8]) -> Vec<u8> {
+fn midpoint_key(low: &[u8], high: &[u8]) -> Vec<u8> {
     let digit = |key: &[u8], position: usize| u16::from(key.get(position).copied().unwrap_or(0));
     let mut sums: Vec<u16> = (0..=low.len().max(high.len())).map(|at| digit(low, at) + digit(high, at)).collect();
     for position in (1..sums.len()).rev() {
@@ -115,13 +115,13 @@ fn middle(low: &[u8], high: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::middle;
+    use super::midpoint_key;
 
     #[test]
     fn middle_key_lies_between_its_bounds() {
-        assert_eq!(middle(b"a", b"c"), b"b");
-        assert_eq!(middle(b"a", b"b"), b"a\x80");
-        assert_eq!(middle(b"a\xff", b"b\x03"), b"b\x01");
-        assert_eq!(middle(b"\xfe", b"\xff"), b"\xfe\x80");
+        assert_eq!(midpoint_key(b"a", b"c"), b"b");
+        assert_eq!(midpoint_key(b"a", b"b"), b"a\x80");
+        assert_eq!(midpoint_key(b"a\xff", b"b\x03"), b"b\x01");
+        assert_eq!(midpoint_key(b"\xfe", b"\xff"), b"\xfe\x80");
     }
 }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     keyspace::{garbage::Garbage, orphaned_ranges::OrphanedRanges, ranges::Ranges},
-    lifecycle::replica::Installing,
+    lifecycle::replica::SnapshotInstallRecord,
 };
 use crate::{
     engine::{EngineError, Table, View, shard_of},
@@ -34,9 +34,9 @@ pub struct Inspection {
     /// The number of replicas that are waiting for their first snapshot.
     pub awaiting_snapshot: u64,
     /// The number of replicas that are installing a snapshot. Their rows are counted but not verified.
-    pub installing: u64,
+    pub installing_replicas: u64,
     /// The number of rows in the ranges of replicas that are installing a snapshot.
-    pub installing_rows: u64,
+    pub rows_being_installed: u64,
     /// The number of shards with a tombstone.
     pub tombstones: u64,
     /// The number of rows that belong to a replica with data.
@@ -125,7 +125,7 @@ pub(super) fn owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(Ke
     for row in view.scan(Table::Group, &[], &[])? {
         let (key, row) = row?;
         let shard = shard_of(&key)?;
-        let Ok(installing) = view.get(Table::Install, &key)?.map(|row| decode::<Installing>(&row)).transpose() else {
+        let Ok(installing) = view.get(Table::Install, &key)?.map(|row| decode::<SnapshotInstallRecord>(&row)).transpose() else {
             inspection.record_fault(format!("the installation record of {shard} cannot be decoded"));
             continue;
         };
@@ -155,14 +155,14 @@ pub(super) fn owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(Ke
             continue;
         }
         match owner {
-            RangeOwner::Installing => inspection.installing += 1,
+            RangeOwner::Installing => inspection.installing_replicas += 1,
             _ => inspection.replicas += 1,
         }
         held.set(shard, &range);
         owners.insert(range.start.clone(), (range, owner));
     }
     let garbage = Garbage::open(view)?;
-    inspection.garbage_ranges += garbage.unknown_range_count() as u64;
+    inspection.garbage_ranges += garbage.unknown_bounds_range_count() as u64;
     for range in garbage.ranges() {
         inspection.garbage_ranges += 1;
         if let Some(other) = held.overlapping(range).next() {
@@ -183,7 +183,7 @@ pub(super) fn owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(Ke
         let parts = range.subtract(owned.clone()).into_iter();
         owners.extend(parts.map(|part| (part.start.clone(), (part, RangeOwner::Orphaned))));
     }
-    if garbage.unknown_range_count() > 0 {
+    if garbage.unknown_bounds_range_count() > 0 {
         let gaps = KeyRange::all().subtract(owners.values().map(|(range, _)| range.clone()).collect());
         owners.extend(gaps.into_iter().map(|gap| (gap.start.clone(), (gap, RangeOwner::Garbage))));
     }
@@ -233,7 +233,7 @@ fn inspect_rows(
         match owner {
             RangeOwner::Garbage => inspection.garbage_rows += count,
             RangeOwner::Orphaned => inspection.orphaned_range_rows += count,
-            RangeOwner::Installing => inspection.installing_rows += count,
+            RangeOwner::Installing => inspection.rows_being_installed += count,
             RangeOwner::Replica(shard, counted) => {
                 inspection.rows += count;
                 inspection.bytes += stats.bytes;

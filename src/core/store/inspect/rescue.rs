@@ -24,7 +24,7 @@ pub struct RescuedTtl {
     pub millis: u64,
     /// The Unix time in milliseconds from which `millis` counts. Each replica has its own, since one may lag far
     /// behind.
-    pub stamp: Option<u64>,
+    pub as_of_unix_millis: Option<u64>,
 }
 
 /// An item extracted from the files of a stopped store.
@@ -37,7 +37,7 @@ pub enum RescuedItem {
     MaybeStale(Vec<u8>, Bytes),
     /// A write that exists only in the raft log or in a primary lock. A `None` value deletes the key. The write may or
     /// may not have been acknowledged, and may have been conditional.
-    Unapplied(Bytes, Option<Bytes>),
+    UnappliedWrite(Bytes, Option<Bytes>),
     /// A key whose value is corrupt.
     Corrupt(Bytes),
     /// The rows between these two keys are unreadable because of a corrupt page. An empty key means unbounded.
@@ -47,12 +47,12 @@ pub enum RescuedItem {
 /// Passes all rows of `view` to `emit` in key order. Then passes the writes that may not have been applied yet, from
 /// raft logs and from the primary locks of committed transactions.
 pub fn rescue(view: &View, emit: impl FnMut(RescuedItem)) -> Result<(), EngineError> {
-    rescue_reopening(|| Ok(view.clone()), emit)
+    rescue_past_corrupt_pages(|| Ok(view.clone()), emit)
 }
 
 /// Extracts rows like [`rescue`], but continues after a corrupt page. redb refuses all reads after such a page, so
 /// `open` must reopen the file.
-pub fn rescue_reopening(
+pub fn rescue_past_corrupt_pages(
     mut open: impl FnMut() -> Result<View, EngineError>,
     mut emit: impl FnMut(RescuedItem),
 ) -> Result<(), EngineError> {
@@ -90,7 +90,7 @@ pub fn rescue_reopening(
         match remaining_owners.peek().filter(|(range, _)| range.contains(&key)) {
             Some((_, RangeOwner::Replica(shard, _))) => {
                 let (time, stamp) = times[shard];
-                let ttl = expiry.map(|expiry| RescuedTtl { millis: expiry.saturating_sub(time).max(1), stamp });
+                let ttl = expiry.map(|expiry| RescuedTtl { millis: expiry.saturating_sub(time).max(1), as_of_unix_millis: stamp });
                 emit(RescuedItem::Row(key, value, ttl))
             }
             Some((_, RangeOwner::Garbage | RangeOwner::Orphaned | RangeOwner::Installing)) | None => {
@@ -104,9 +104,9 @@ pub fn rescue_reopening(
         for command in raft::unapplied_commands(shard, view)? {
             match format6::decode::<Command>(&command)? {
                 Command::Write(Write { key, edit: Edit::Put(value), .. }, _) => {
-                    emit(RescuedItem::Unapplied(key, Some(value)))
+                    emit(RescuedItem::UnappliedWrite(key, Some(value)))
                 }
-                Command::Write(Write { key, edit: Edit::Remove, .. }, _) => emit(RescuedItem::Unapplied(key, None)),
+                Command::Write(Write { key, edit: Edit::Remove, .. }, _) => emit(RescuedItem::UnappliedWrite(key, None)),
                 Command::Txn(op, _) => match Arc::unwrap_or_clone(op) {
                     TxnOp::Decide(_, settlements) | TxnOp::Settle(_, settlements) => {
                         writes_of(settlements).for_each(&mut emit)
@@ -116,7 +116,7 @@ pub fn rescue_reopening(
                             .for_each(&mut emit)
                     }
                     TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => {
-                        program.then.into_iter().filter_map(write_of).for_each(&mut emit)
+                        program.then.into_iter().filter_map(unapplied_write_of).for_each(&mut emit)
                     }
                     _ => {}
                 },
@@ -127,7 +127,7 @@ pub fn rescue_reopening(
                         Row::decode(&row)?
                             .content
                             .into_iter()
-                            .for_each(|own| emit(RescuedItem::Unapplied(key.clone(), Some(own.value))));
+                            .for_each(|own| emit(RescuedItem::UnappliedWrite(key.clone(), Some(own.value))));
                     }
                 }
                 // Other edits depend on the old value, so they yield no value by themselves.
@@ -140,16 +140,16 @@ pub fn rescue_reopening(
 
 fn writes_of(settlements: Settlements) -> impl Iterator<Item = RescuedItem> {
     settlements.into_iter().filter_map(|(key, effect)| match effect?.change? {
-        Change::Put(value, _) => Some(RescuedItem::Unapplied(key, Some(value))),
-        Change::Remove => Some(RescuedItem::Unapplied(key, None)),
+        Change::Put(value, _) => Some(RescuedItem::UnappliedWrite(key, Some(value))),
+        Change::Remove => Some(RescuedItem::UnappliedWrite(key, None)),
         Change::Keep(_) => None,
     })
 }
 
-fn write_of(step: Step) -> Option<RescuedItem> {
+fn unapplied_write_of(step: Step) -> Option<RescuedItem> {
     match step {
-        Step::Write(key, Edit::Put(value), _) => Some(RescuedItem::Unapplied(key, Some(value))),
-        Step::Write(key, Edit::Remove, _) => Some(RescuedItem::Unapplied(key, None)),
+        Step::Write(key, Edit::Put(value), _) => Some(RescuedItem::UnappliedWrite(key, Some(value))),
+        Step::Write(key, Edit::Remove, _) => Some(RescuedItem::UnappliedWrite(key, None)),
         _ => None,
     }
 }

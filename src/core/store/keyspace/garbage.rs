@@ -29,7 +29,7 @@ type GarbageId = (ShardId, GarbageOrigin);
 const GRACE_PERIOD_ELECTION_TIMEOUTS: u64 = 4;
 /// Rows without an owner are kept this many times longer while a replica is waiting for a snapshot, because the sender
 /// may need those rows to repair a corrupt value first.
-const GRACE_WAITING_FACTOR: u64 = 16;
+const SNAPSHOT_WAIT_GRACE_FACTOR: u64 = 16;
 
 /// The key ranges whose rows still have to be deleted.
 #[derive(Default)]
@@ -133,7 +133,7 @@ impl Garbage {
     /// other nodes may need that time to start too.
     pub fn restart_grace_period(&mut self, election_ticks: u64) {
         if self.ranges.keys().any(|(_, origin)| *origin == GarbageOrigin::Spared) {
-            self.grace_ticks = GRACE_PERIOD_ELECTION_TIMEOUTS * GRACE_WAITING_FACTOR * election_ticks;
+            self.grace_ticks = GRACE_PERIOD_ELECTION_TIMEOUTS * SNAPSHOT_WAIT_GRACE_FACTOR * election_ticks;
         }
     }
 
@@ -152,7 +152,7 @@ impl Garbage {
     }
 
     pub fn tick(&mut self, is_data_awaited: bool) {
-        self.grace_ticks = self.grace_ticks.saturating_sub(if is_data_awaited { 1 } else { GRACE_WAITING_FACTOR });
+        self.grace_ticks = self.grace_ticks.saturating_sub(if is_data_awaited { 1 } else { SNAPSHOT_WAIT_GRACE_FACTOR });
     }
 
     /// Returns the garbage ranges whose bounds are known.
@@ -166,7 +166,7 @@ impl Garbage {
     }
 
     /// Returns the number of garbage ranges whose bounds are unknown.
-    pub fn unknown_range_count(&self) -> usize {
+    pub fn unknown_bounds_range_count(&self) -> usize {
         self.ranges.values().filter(|range| range.is_none()).count()
     }
 
@@ -179,7 +179,7 @@ impl Garbage {
     /// Returns whether all remaining garbage has an unknown key range, in which case [`Self::sweep`] needs the list of
     /// all unowned ranges.
     pub fn has_only_unknown_ranges(&self) -> bool {
-        self.unknown_range_count() > 0 && self.ranges().next().is_none()
+        self.unknown_bounds_range_count() > 0 && self.ranges().next().is_none()
     }
 
     /// Deletes as many rows as `budget` allows, from the known ranges first. For garbage whose key range is unknown,

@@ -26,18 +26,18 @@ use crate::{
     read_trace::{self, ReadTrace},
     store::readers::job::BackgroundWork,
     types::{KeyRange, ReplicaId, ShardId, TraceEvent},
-    wire::{LeaderlessReplica, OrphanedKeysServed},
+    wire::{LeaderlessReplica, OrphanedKeysServedElsewhere},
 };
 
 /// Tracks which replica, incoming snapshot, garbage range or orphaned range owns each key on a store.
 pub struct KeySpace {
-    held: Ranges,
+    replica_ranges: Ranges,
     reserved: BTreeMap<ShardId, KeyRange>,
     pub garbage: Garbage,
     pub orphaned_ranges: OrphanedRanges,
     /// Keys for which the store keeps rows of a former replica, and that Prophet has reported as served by another
     /// replica. The next ready cycle drops those rows.
-    pub orphans_served_elsewhere: Vec<OrphanedKeysServed>,
+    pub orphans_served_elsewhere: Vec<OrphanedKeysServedElsewhere>,
 }
 
 impl KeySpace {
@@ -45,7 +45,7 @@ impl KeySpace {
     /// replica registers its own range later, when it is opened.
     pub fn open(view: &View) -> Result<KeySpace, EngineError> {
         Ok(KeySpace {
-            held: Ranges::default(),
+            replica_ranges: Ranges::default(),
             reserved: BTreeMap::new(),
             garbage: Garbage::open(view)?,
             orphaned_ranges: OrphanedRanges::open(view)?,
@@ -55,26 +55,26 @@ impl KeySpace {
 
     /// Returns whether `shard` may take `range`: it overlaps no garbage, and no replica or snapshot of another shard.
     pub fn is_free(&self, shard: ShardId, range: &KeyRange) -> bool {
-        self.held.overlapping(range).all(|other| other == shard)
+        self.replica_ranges.overlapping(range).all(|other| other == shard)
             && !self.garbage.overlaps(range)
             && !self.reserved.iter().any(|(other, reserved)| *other != shard && reserved.overlaps(range))
     }
 
     /// Registers the replica of `shard` as the owner of `range`, replacing its previous range. Panics if the range is
     /// not free.
-    pub fn hold(&mut self, shard: ShardId, range: &KeyRange) {
+    pub fn set_owner(&mut self, shard: ShardId, range: &KeyRange) {
         assert!(self.is_free(shard, range), "{shard} {range:?} overlaps the keys of another owner");
-        self.held.set(shard, range);
+        self.replica_ranges.set(shard, range);
     }
 
     /// Unregisters the replica of `shard` as an owner, and returns the range that it held.
     pub fn release(&mut self, shard: ShardId) -> Option<KeyRange> {
-        self.held.remove(shard)
+        self.replica_ranges.remove(shard)
     }
 
     /// Marks the rows of `range`, which belonged to `replica`, as garbage in this batch.
     pub fn discard(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
-        let holder = self.held.overlapping(&range).next();
+        let holder = self.replica_ranges.overlapping(&range).next();
         assert!(holder.is_none(), "{shard} {range:?} is marked as garbage, but {holder:?} holds some of these keys");
         // Do not delete the range as a whole if it overlaps an orphaned range, whose rows may be the last copy. That
         // happens if a replica is quarantined while it installs a snapshot from after a split: the split-off rows are
@@ -104,19 +104,19 @@ impl KeySpace {
 
     /// Returns whether `range` overlaps no replica, no incoming snapshot and no garbage.
     pub fn is_unused(&self, range: &KeyRange) -> bool {
-        self.held.overlapping(range).next().is_none()
+        self.replica_ranges.overlapping(range).next().is_none()
             && !self.garbage.overlaps(range)
             && !self.reserved.values().any(|reserved| reserved.overlaps(range))
     }
 
     /// Returns the key range that the replica of `shard` holds, if it is known.
     pub fn range_of(&self, shard: ShardId) -> Option<&KeyRange> {
-        self.held.get(shard)
+        self.replica_ranges.get(shard)
     }
 
     /// Returns the shards whose replicas overlap `range`, in key order.
     pub fn shards_in(&self, range: &KeyRange) -> Vec<ShardId> {
-        self.held.overlapping(range).collect()
+        self.replica_ranges.overlapping(range).collect()
     }
 
     /// Reserves `range` for an incoming snapshot of `shard`. Panics if the range is not free.
@@ -133,8 +133,8 @@ impl KeySpace {
     /// reserved range, since rows of the snapshot may already be there.
     pub fn convert_reservation_to_ownership(&mut self, shard: ShardId) {
         let Some(range) = self.reserved.remove(&shard) else { return };
-        if self.held.get(shard).is_some_and(|held| !held.covers(&range)) {
-            self.held.set(shard, &range);
+        if self.replica_ranges.get(shard).is_some_and(|held| !held.covers(&range)) {
+            self.replica_ranges.set(shard, &range);
         }
     }
 
@@ -146,7 +146,7 @@ impl KeySpace {
     /// Returns the key ranges that are not held by a replica, reserved for a snapshot, or part of an orphaned range.
     pub fn unowned(&self) -> Vec<KeyRange> {
         let all = KeyRange::all();
-        let held = self.held.overlapping_ranges(&all).map(|(range, _)| range);
+        let held = self.replica_ranges.overlapping_ranges(&all).map(|(range, _)| range);
         all.subtract(held.chain(self.reserved.values()).chain(self.orphaned_ranges.ranges()).cloned().collect())
     }
 }
@@ -155,7 +155,7 @@ impl Store {
     /// Releases the rows of a replica that is being destroyed. Rows within `copied` have another copy and become
     /// garbage, while all others are kept as orphaned ranges. This is the only way in which readable rows may lose
     /// their replica.
-    pub(super) fn release_rows(&mut self, rows: &OrphanedRange, copied: Option<&KeyRange>, batch: &mut Batch) {
+    pub(super) fn discard_or_orphan_rows(&mut self, rows: &OrphanedRange, copied: Option<&KeyRange>, batch: &mut Batch) {
         planted!(DeleteRowsOfMissedSplit, let copied = Some(rows.range()));
         self.keep_as_orphaned(rows, copied, batch);
         if let Some(range) = copied.and_then(|copied| copied.intersection(rows.range())) {
@@ -177,8 +177,8 @@ impl Store {
 
     /// Drops the rows kept from former replicas, wherever Prophet has reported that another replica serves their keys.
     pub(super) fn drop_orphans_served_elsewhere(&mut self, batch: &mut Batch) {
-        for OrphanedKeysServed { replica, range } in std::mem::take(&mut self.cx.keys.orphans_served_elsewhere) {
-            read_trace::report(|| ReadTrace::OrphanDropped(range.clone()));
+        for OrphanedKeysServedElsewhere { replica, range } in std::mem::take(&mut self.cx.keys.orphans_served_elsewhere) {
+            read_trace::report(|| ReadTrace::OrphanedRangeDropped(range.clone()));
             self.cx.keys.drop_orphaned_ranges(&range, Some(replica), batch);
         }
     }
@@ -197,7 +197,7 @@ impl Store {
     /// Returns whether unowned keys may still have rows that a sweep will delete.
     pub(super) fn has_unowned_rows(&self) -> bool {
         let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.cx.keys.range_of(shard).is_some());
-        self.cx.keys.garbage.unknown_range_count() > 0 && are_known()
+        self.cx.keys.garbage.unknown_bounds_range_count() > 0 && are_known()
     }
 
     pub(super) fn tick_garbage(&mut self) {

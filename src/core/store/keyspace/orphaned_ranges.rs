@@ -35,7 +35,7 @@ pub struct OrphanedRange {
     /// The former replica's id, descriptor and log position, as reported to Prophet.
     pub report: LeaderlessReplica,
     /// The former replica's encoded state machine. A recovery carries over its counters and range tombstones.
-    pub machine: Bytes,
+    pub encoded_machine: Bytes,
 }
 
 impl OrphanedRange {
@@ -46,7 +46,7 @@ impl OrphanedRange {
             shard: machine.shard().clone(),
             log_end: group.last_applied_position(),
         };
-        OrphanedRange { report, machine: machine.encode_metadata().into() }
+        OrphanedRange { report, encoded_machine: machine.encode_metadata().into() }
     }
 
     pub fn range(&self) -> &KeyRange {
@@ -57,7 +57,7 @@ impl OrphanedRange {
     pub fn narrowed_to(&self, range: KeyRange) -> OrphanedRange {
         assert!(self.range().covers(&range), "{range:?} is outside the orphaned range {:?}", self.range());
         let shard = Shard { range, ..self.report.shard.clone() };
-        OrphanedRange { report: LeaderlessReplica { shard, ..self.report }, machine: self.machine.clone() }
+        OrphanedRange { report: LeaderlessReplica { shard, ..self.report }, encoded_machine: self.encoded_machine.clone() }
     }
 }
 

@@ -32,7 +32,7 @@ pub mod replica;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::replica::{Creating, FirstLeader, Installing, OpenReplica, Quarantined, Replica, ReplicaState, StateKind};
+use self::replica::{CreatingReplica, FirstLeader, SnapshotInstallRecord, OpenReplica, Quarantined, Replica, ReplicaState, StateKind};
 use super::{
     Store,
     change::early_messages::EarlyMessages,
@@ -63,7 +63,7 @@ pub(super) struct Lifecycle {
 /// A replica that the next batch will create.
 pub(super) enum PendingCreation {
     /// The first replica of a new shard. The shard starts empty, so the replica needs no snapshot.
-    First(Shard),
+    FirstOfNewShard(Shard),
     /// A replica that joins an existing shard, and has no data until its first snapshot.
     AwaitingSnapshot {
         shard: ShardId,
@@ -87,7 +87,7 @@ impl Store {
     /// Writes the replicas whose creation was requested since the last ready cycle into `batch`.
     pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for creation in std::mem::take(&mut self.lifecycle.pending_creations) {
-            if let PendingCreation::First(shard) = &creation {
+            if let PendingCreation::FirstOfNewShard(shard) = &creation {
                 // Wait until leftover rows are deleted, or the empty shard would serve them as its own. Prophet will
                 // repeat the order.
                 self.cx.keys.drop_orphaned_ranges(&shard.range, None, batch);
@@ -98,11 +98,11 @@ impl Store {
                 self.destroy_stale_empty_replica(shard, batch);
             }
             match creation {
-                PendingCreation::First(Shard { id, .. }) | PendingCreation::AwaitingSnapshot { shard: id, .. }
+                PendingCreation::FirstOfNewShard(Shard { id, .. }) | PendingCreation::AwaitingSnapshot { shard: id, .. }
                     if self.replicas.get(id).is_some() => {}
                 // Another replica or a snapshot has taken the key range since the creation was ordered.
-                PendingCreation::First(shard) if !self.cx.keys.is_free(shard.id, &shard.range) => {}
-                PendingCreation::First(shard) => {
+                PendingCreation::FirstOfNewShard(shard) if !self.cx.keys.is_free(shard.id, &shard.range) => {}
+                PendingCreation::FirstOfNewShard(shard) => {
                     let replica = shard.peer_on(self.cx.id).expect("shard has a peer on this store").replica;
                     // The boundaries of a cluster's initial shards come from `initial-split-keys`. Pin them, so that
                     // they are never merged away automatically.
@@ -128,8 +128,8 @@ impl Store {
     pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) -> &mut Replica {
         let id = shard.id;
         self.jobs.incoming_snapshots.abort(id, &mut self.cx.keys);
-        self.cx.keys.hold(id, &shard.range);
-        let state = ReplicaState::Creating(Box::new(Creating { shard: Some(shard), first_leader }));
+        self.cx.keys.set_owner(id, &shard.range);
+        let state = ReplicaState::Creating(Box::new(CreatingReplica { shard: Some(shard), first_leader }));
         if self.replicas.get(id).is_some() {
             self.replicas.set_state(id, state);
         } else {
@@ -154,7 +154,7 @@ impl Store {
                     .filter(|message| message.to.replica == replica)
                     .for_each(|message| group.step(message));
                 match first_leader {
-                    Some(FirstLeader::Inherit) => group.lead_first_term(),
+                    Some(FirstLeader::WithoutElection) => group.lead_first_term(),
                     Some(FirstLeader::Campaign) => group.campaign(),
                     None => {}
                 }
@@ -177,7 +177,7 @@ impl Store {
         let opened = catch_replica_fault(|| {
             let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.liveness.ticks, view)?;
             invariant!(!self.was_destroyed(shard, group.replica()), "{shard}: reopened a destroyed replica");
-            if self.is_fenced(group.replica()) {
+            if self.predates_last_restore(group.replica()) {
                 group.leave();
             } else {
                 group.campaign_if_sole_voter();
@@ -205,7 +205,7 @@ impl Store {
         if !self.cx.keys.is_free(shard, &descriptor.range) {
             return Err(ReplicaFault(format!("its keys {:?} belong to another replica as well", descriptor.range)));
         }
-        self.cx.keys.hold(shard, &descriptor.range);
+        self.cx.keys.set_owner(shard, &descriptor.range);
         self.replicas[shard].histories.open(machine.revision(), self.jobs.history_budget.is_backup_active());
         // The replica may have applied its own removal before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
@@ -219,7 +219,7 @@ impl Store {
             self.cx.keys.garbage.ranges().next().is_some(),
             "a replica is opened while rows of a destroyed one are still swept"
         );
-        Ok(if is_member || self.is_fenced(replica) {
+        Ok(if is_member || self.predates_last_restore(replica) {
             ReplicaState::Serving(open)
         } else {
             ReplicaState::Removing(open, None)
@@ -230,14 +230,14 @@ impl Store {
 /// Snapshot installation and quarantine.
 impl Store {
     /// Moves the replica of `shard` to the `Installing` state, in which a snapshot replaces its data.
-    pub(super) fn begin_install(&mut self, shard: ShardId, installing: Installing) {
+    pub(super) fn begin_install(&mut self, shard: ShardId, installing: SnapshotInstallRecord) {
         self.replicas.change_active(shard, |open| ReplicaState::Installing(open, Box::new(installing)));
-        self.jobs.polls.mark_dirty(shard);
+        self.jobs.watch_polls.mark_dirty(shard);
     }
 
     /// Moves the replica of `shard` back to `Serving` once all rows of its snapshot are in place, so that the raft
     /// group can receive the snapshot message.
-    pub(super) fn finish_install(&mut self, shard: ShardId) -> Installing {
+    pub(super) fn finish_install(&mut self, shard: ShardId) -> SnapshotInstallRecord {
         let ReplicaState::Installing(open, installing) = self.replicas.take_state(shard) else {
             panic!("{shard}: no snapshot is being installed");
         };
@@ -251,7 +251,7 @@ impl Store {
         let quarantined = Quarantined {
             reason,
             replica: group.replica(),
-            first_conf_ver: group.first_conf_ver(),
+            first_conf_ver: group.conf_ver_at_creation(),
             version: group.machine().map_or(0, |machine| machine.shard().epoch.version),
             peers: self.replicas.descriptor(shard).map(|shard| shard.peers.clone()).unwrap_or_default(),
             stage_id: self.replicas.installing_mut(shard).map(|installing| installing.stage_id),
@@ -295,7 +295,7 @@ impl Store {
     pub(super) fn destroy_removed(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
             // Keep a replica whose rows a recovery still needs, even if it has applied its own removal.
-            let must_keep = self.jobs.recoveries.has(shard);
+            let must_keep = self.jobs.recoveries.needs_rows_of(shard);
             planted!(ReadAfterRemoval, let must_keep = {
                 // The planted bug: keep the replica, and let it serve reads, until a newer one replaces it.
                 must_keep
@@ -341,7 +341,7 @@ impl Store {
         open.group.erase(batch);
         self.cx.keys.release(shard);
         if let Some(machine) = open.group.machine() {
-            self.release_rows(&OrphanedRange::new(&open.group, machine), copied.as_deref(), batch);
+            self.discard_or_orphan_rows(&OrphanedRange::new(&open.group, machine), copied.as_deref(), batch);
         }
         replica
     }
@@ -378,7 +378,7 @@ impl Store {
         self.lifecycle.min_replica_ids.insert(shard, min_next);
         self.retire(erased, RetireReason::Removed);
         log::info!(%shard, %replica, "destroyed a replica that was removed from its shard");
-        self.cx.out.trace_events.push(TraceEvent::Destroyed { shard, replica });
+        self.cx.out.trace_events.push(TraceEvent::ReplicaDestroyed { shard, replica });
     }
 
     pub(super) fn read_tombstones(&mut self, view: &View) -> Result<(), EngineError> {
@@ -408,12 +408,12 @@ impl Store {
         let shard = replica.shard;
         self.reports.status.mark_dirty(shard);
         self.lifecycle.early_messages.take(shard);
-        self.cx.tokens.remove_shard(shard);
+        self.cx.proposal_tokens.remove_shard(shard);
         self.jobs.incoming_snapshots.abort(shard, &mut self.cx.keys);
         self.jobs.outgoing_snapshots.remove_shard(shard);
         self.jobs.splits.abort(shard, Refusal::unavailable(format!("the replica of {shard} is gone")), &mut self.cx);
         self.jobs.ttls.remove_shard(shard);
-        self.jobs.polls.mark_dirty(shard);
+        self.jobs.watch_polls.mark_dirty(shard);
         replica.refuse_queued_requests(&mut self.cx);
         self.jobs.consistent_snapshots.fail_confirmations(shard, &mut self.cx.out);
         let message = match reason {

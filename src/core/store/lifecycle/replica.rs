@@ -26,7 +26,7 @@ use crate::{
 /// The state of a shard as its leader last reported it to Prophet.
 pub struct LastHeartbeat {
     /// The term, the epoch, and the replicas that have caught up. Any change triggers a heartbeat at the next tick.
-    pub summary: (u64, Epoch, Vec<ReplicaId>),
+    pub term_epoch_and_caught_up: (u64, Epoch, Vec<ReplicaId>),
     /// Whether the shard was quiesced when it was reported. If so, the report stays valid until the shard wakes.
     pub is_quiesced: bool,
 }
@@ -43,15 +43,15 @@ pub struct Replica {
     pub locks: Option<ShardLockQueues>,
     /// The shard's stats at the time when a split failed because the shard has only one key. No further split by size
     /// is tried until the stats change.
-    pub single_key_stats: Option<ShardStats>,
+    pub stats_when_unsplittable: Option<ShardStats>,
     /// The period for which the shard has had no changes, which decides when it may be merged. `None` if it is too
     /// large to merge, or has not been measured yet.
     pub idle: Option<IdlePeriod>,
     /// The highest epoch version seen in each member's messages. Only tracked by a leader with an unconfirmed merge.
-    pub member_versions: Option<BTreeMap<ReplicaId, u64>>,
+    pub member_epoch_versions: Option<BTreeMap<ReplicaId, u64>>,
     /// The highest epoch version seen in any peer's message while this replica had data. If that is above the
     /// replica's own version, the replica has missed a split or a merge.
-    pub max_peer_version: u64,
+    pub max_peer_epoch_version: u64,
 }
 
 /// The period for which a shard's stats have not changed.
@@ -68,13 +68,13 @@ pub struct IdlePeriod {
 #[strum_discriminants(name(StateKind), derive(EnumCount))]
 pub enum ReplicaState {
     /// The current batch is writing the replica. It is opened once that batch is durable.
-    Creating(Box<Creating>),
+    Creating(Box<CreatingReplica>),
     /// The replica has no data yet. It can vote, and waits for its first snapshot.
     AwaitingSnapshot(Box<OpenReplica>),
     /// The replica has data, and participates in its raft group.
     Serving(Box<OpenReplica>),
     /// A snapshot is replacing the replica's data. The replica handles no ticks, messages or requests meanwhile.
-    Installing(Box<OpenReplica>, Box<Installing>),
+    Installing(Box<OpenReplica>, Box<SnapshotInstallRecord>),
     /// The replica is corrupt, or failed an assertion. It does nothing until it is destroyed or the store restarts.
     Quarantined(Box<Quarantined>),
     /// The replica was removed from its shard. It stays active until the end of a ready cycle, and is then destroyed.
@@ -84,7 +84,7 @@ pub enum ReplicaState {
 
 /// A replica that the current batch is creating.
 #[derive(Default)]
-pub struct Creating {
+pub struct CreatingReplica {
     /// The shard descriptor, or `None` if the replica starts without data and waits for a snapshot.
     pub shard: Option<Shard>,
     /// How the replica becomes leader when it is opened, or `None` if it starts as a follower.
@@ -95,7 +95,7 @@ pub struct Creating {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FirstLeader {
     /// Lead without an election, because this store proposed the split. See [`Group::lead_first_term`].
-    Inherit,
+    WithoutElection,
     /// Campaign without waiting for an election timeout, because this store leads the parent shard.
     Campaign,
 }
@@ -109,14 +109,14 @@ pub struct OpenReplica {
 
 /// The persisted record of a snapshot installation in progress, from which it resumes after a crash.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Installing {
+pub struct SnapshotInstallRecord {
     /// The raft snapshot message, which is passed to raft once all rows are in place.
     pub header: RaftMessage,
     pub id: SnapshotId,
     /// The id under which the snapshot's rows are stored in the staging table.
     pub stage_id: u64,
     /// Whether all old rows of the replica have been deleted.
-    pub is_cleared: bool,
+    pub has_deleted_old_rows: bool,
     /// The key ranges that still have to be cleared: the replica's old range, and the snapshot's range.
     #[serde(skip)]
     pub to_clear: Vec<KeyRange>,
@@ -172,10 +172,10 @@ impl Replica {
             ttl: ShardTtl::default(),
             histories: Histories::default(),
             locks: None,
-            single_key_stats: None,
+            stats_when_unsplittable: None,
             idle: None,
-            member_versions: None,
-            max_peer_version: 0,
+            member_epoch_versions: None,
+            max_peer_epoch_version: 0,
         }
     }
 
@@ -395,7 +395,7 @@ impl Replicas {
         self.in_state(StateKind::Removing).iter().copied().chain(quarantined.map(|(shard, _)| shard))
     }
 
-    pub fn installing_mut(&mut self, shard: ShardId) -> Option<&mut Installing> {
+    pub fn installing_mut(&mut self, shard: ShardId) -> Option<&mut SnapshotInstallRecord> {
         match &mut self.get_mut(shard)?.state {
             ReplicaState::Installing(_, installing) => Some(installing),
             _ => None,
@@ -452,7 +452,7 @@ fn refusal(refused: Refused, local_route: ShardRoute) -> Refusal {
     match refused {
         Refused::NotLeader => RefusalCause::NotLeader(Box::new(local_route)).into(),
         Refused::Overloaded => Refusal::overloaded(refused.to_string()),
-        Refused::Transferring | Refused::ChangePending | Refused::RemovesLeader | Refused::WouldLoseQuorum => {
+        Refused::Transferring | Refused::ChangePending | Refused::LeaderRemovesItself | Refused::WouldLoseQuorum => {
             Refusal::unavailable(refused.to_string())
         }
         Refused::TooLarge => Refusal::invalid(format!("the request is {refused}")),

@@ -27,7 +27,7 @@ impl Store {
     /// Suspends the read request `token`, whose read index is confirmed but which needs an uncached row of `view`, and
     /// starts a prefetch. A later ready cycle serves the read. Returns false if the read cannot be parked and must be
     /// rejected.
-    pub(in crate::store) fn prefetch_read(&mut self, token: u64, miss: Box<CacheMiss>, view: &View) -> bool {
+    pub(in crate::store) fn park_read_and_prefetch(&mut self, token: u64, miss: Box<CacheMiss>, view: &View) -> bool {
         probe!(Reads, "a read waits until its cold rows are read");
         let request = self.cx.waiting.get(token).expect("read is pending");
         let shard = request.shard;
@@ -37,14 +37,14 @@ impl Store {
         if self.with_group(shard, |group| group.park_read(token)) != Some(true) {
             return false;
         }
-        let is_first = self.cx.waiting.prefetches(token) == 0;
+        let is_first = self.cx.waiting.prefetch_count(token) == 0;
         self.cx.waiting.record_prefetch(token);
         let read = move || {
             let result = match is_first {
                 true => prefetch::request(&rows, &op, SCAN_BYTES_MAX.get()),
                 false => prefetch::request_after_miss(&rows, &op, &miss, SCAN_BYTES_MAX.get()),
             };
-            (ReadOutput::Request(shard, token), result)
+            (ReadOutput::RequestPrefetched(shard, token), result)
         };
         self.jobs.readers.submit(ReadQueue::Requests, Some(shard), read).expiry =
             Some((timeout, ReadOutput::ExpiredRequest(shard, token)));
@@ -67,8 +67,8 @@ impl Store {
         let keys_max =
             self.cx.config.response_bytes_max as usize / PAGE_BYTES / self.jobs.readers.entry_prefetch_ticks.len();
         let rows = view.prefetcher();
-        let read = move || (ReadOutput::Entries(shard), prefetch::entries(&rows, &miss, &entries, keys_max));
-        self.jobs.readers.submit(ReadQueue::Entries, Some(shard), read);
+        let read = move || (ReadOutput::EntryRowsPrefetched(shard), prefetch::entries(&rows, &miss, &entries, keys_max));
+        self.jobs.readers.submit(ReadQueue::CommittedEntries, Some(shard), read);
     }
 
     /// Starts a prefetch of about `bytes` of old log entries, which a follower of `shard` needs and which are not
@@ -77,7 +77,7 @@ impl Store {
         let rows = view.prefetcher();
         self.jobs
             .readers
-            .submit(ReadQueue::Bulk, Some(shard), move || (ReadOutput::Log(shard), prefetch::log(&rows, &miss, bytes)));
+            .submit(ReadQueue::Bulk, Some(shard), move || (ReadOutput::LogEntriesPrefetched(shard), prefetch::log(&rows, &miss, bytes)));
     }
 
     /// Reads a page of `shard` from a pinned view, on a reader thread if they are enabled, and sends the page.
@@ -101,7 +101,7 @@ impl Store {
 
     fn handle_read_output(&mut self, output: ReadOutput) -> Result<(), EngineError> {
         match output {
-            ReadOutput::Request(shard, token) => {
+            ReadOutput::RequestPrefetched(shard, token) => {
                 self.with_group(shard, |group| group.resume_read(token));
                 self.cx.dirty_shards.insert(shard);
             }
@@ -111,16 +111,16 @@ impl Store {
                     self.cx.out.reply(request.ticket, DataReply::Refused(Refusal::deadline_exceeded()));
                 }
             }
-            ReadOutput::Entries(shard) => {
+            ReadOutput::EntryRowsPrefetched(shard) => {
                 self.jobs.readers.entry_prefetch_ticks.remove(&shard);
                 self.retry_entries(shard, PrefetchOutcome::Done);
             }
-            ReadOutput::Log(shard) => {
+            ReadOutput::LogEntriesPrefetched(shard) => {
                 self.with_group(shard, |group| group.retry_log_read());
                 self.cx.dirty_shards.insert(shard);
             }
             ReadOutput::BackgroundWork(kind) => {
-                self.jobs.readers.misses.entry(kind).or_default().is_prefetching = false
+                self.jobs.readers.cache_misses.entry(kind).or_default().is_prefetching = false
             }
             ReadOutput::ConsistentSnapshotPage(read) => {
                 let page = self.jobs.consistent_snapshots.finish_page(read, &self.disk.corruption, &mut self.cx.out)?;

@@ -19,7 +19,7 @@ pub enum ReadQueue {
     /// Prefetches for client reads.
     Requests,
     /// Prefetches for the rows that committed entries need.
-    Entries,
+    CommittedEntries,
     /// Jobs that read many rows. They have a lower priority than the other two queues.
     Bulk,
 }
@@ -37,19 +37,19 @@ pub enum BackgroundWork {
     Garbage,
     /// The deletion of the staged rows of aborted snapshots.
     StaleStagedRows,
-    Installations,
+    SnapshotInstallations,
 }
 
 /// The output of a finished read job, which tells the store what work to resume.
 pub enum ReadOutput {
     /// The rows for the client read with this token were prefetched.
-    Request(ShardId, u64),
+    RequestPrefetched(ShardId, u64),
     /// The client read with this token timed out in the queue, so nothing was read.
     ExpiredRequest(ShardId, u64),
     /// The rows for the shard's next committed entries were prefetched.
-    Entries(ShardId),
+    EntryRowsPrefetched(ShardId),
     /// Old log entries for a lagging follower were prefetched.
-    Log(ShardId),
+    LogEntriesPrefetched(ShardId),
     BackgroundWork(BackgroundWork),
     ConsistentSnapshotPage(SnapshotPageResult),
     ExportPage(ExportPageResult),

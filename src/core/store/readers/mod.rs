@@ -44,9 +44,9 @@ pub struct Readers {
     /// Jobs that have not been handed to the node yet.
     jobs: Vec<ReadJob>,
     /// The kinds of background work whose last attempt hit an uncached row.
-    misses: BTreeMap<BackgroundWork, MissState>,
+    cache_misses: BTreeMap<BackgroundWork, CacheMissState>,
     pages_in_flight: usize,
-    pages_max: usize,
+    pages_in_flight_max: usize,
     /// For each shard that is prefetching rows for its entries, the ticks since the prefetch began.
     entry_prefetch_ticks: BTreeMap<ShardId, usize>,
     /// The first disk error that a job has reported. The next ready cycle returns it, which makes the node exit.
@@ -55,7 +55,7 @@ pub struct Readers {
 
 /// The consecutive cache misses of one kind of background work, and whether its prefetch is still in flight.
 #[derive(Default)]
-struct MissState {
+struct CacheMissState {
     count: u8,
     is_prefetching: bool,
 }
@@ -63,7 +63,7 @@ struct MissState {
 impl Readers {
     fn enable(&mut self, config: &StoreConfig, page_bytes: u64) {
         self.is_enabled = true;
-        self.pages_max = ((config.response_bytes_max / page_bytes) as usize).clamp(1, PAGES_MAX);
+        self.pages_in_flight_max = ((config.response_bytes_max / page_bytes) as usize).clamp(1, PAGES_MAX);
     }
 
     #[inline]
@@ -91,12 +91,12 @@ impl Readers {
     /// Returns whether another page read may start without exceeding the concurrency limit.
     #[inline]
     pub fn has_room_for_page(&self) -> bool {
-        !self.is_enabled || self.pages_in_flight < self.pages_max
+        !self.is_enabled || self.pages_in_flight < self.pages_in_flight_max
     }
 
     /// Queues a page read and returns `None`. If reader threads are disabled, reads the page inline and returns it.
     fn read_page(&mut self, shard: ShardId, read: impl FnOnce() -> ReadOutput + Send + 'static) -> Option<ReadOutput> {
-        invariant!(self.has_room_for_page(), "over {} pages are read at once", self.pages_max);
+        invariant!(self.has_room_for_page(), "over {} pages are read at once", self.pages_in_flight_max);
         if !self.is_enabled {
             return Some(read());
         }
@@ -108,7 +108,7 @@ impl Readers {
     /// Returns whether background work of this `kind` is waiting for a prefetch.
     #[inline]
     pub fn is_prefetching(&self, kind: BackgroundWork) -> bool {
-        !self.misses.is_empty() && self.misses.get(&kind).is_some_and(|missed| missed.is_prefetching)
+        !self.cache_misses.is_empty() && self.cache_misses.get(&kind).is_some_and(|missed| missed.is_prefetching)
     }
 
     /// Runs one increment of background work, which scans at most about `bytes` of `view`, up to the key `end`. Returns
@@ -127,7 +127,7 @@ impl Readers {
         if self.is_prefetching(kind) {
             return Ok(None);
         }
-        let miss_count = self.misses.remove(&kind).map_or(0, |missed| missed.count);
+        let miss_count = self.cache_misses.remove(&kind).map_or(0, |missed| missed.count);
         let blocking_mode = if self.is_enabled && miss_count < CACHE_MISSES_MAX {
             BlockingMode::NonBlocking
         } else {
@@ -138,11 +138,11 @@ impl Readers {
             result => return result.map(Some),
         };
         probe!(Overload, "a slice of background work waits until its cold rows are read");
-        self.misses.insert(kind, MissState { count: miss_count + 1, is_prefetching: true });
+        self.cache_misses.insert(kind, CacheMissState { count: miss_count + 1, is_prefetching: true });
         let rows = view.prefetcher();
         let end = end.to_vec();
         self.submit(ReadQueue::Bulk, None, move || {
-            (ReadOutput::BackgroundWork(kind), prefetch::background_work(&rows, kind, &miss, &end, bytes))
+            (ReadOutput::BackgroundWork(kind), prefetch::prefetch_for_background_work(&rows, kind, &miss, &end, bytes))
         });
         Ok(None)
     }

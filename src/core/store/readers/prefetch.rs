@@ -43,8 +43,8 @@ pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), Engi
         }
         Op::Range(op) => match &**op {
             RangeOp::List { range, rows_max, bytes_max } => page(range, *rows_max, *bytes_max, PrefetchDepth::Value),
-            RangeOp::Check(span) => {
-                rows.prefetch_flagged((&span.range.start, &span.range.end), page_bytes / SHORT_ROW_BYTES)
+            RangeOp::CheckUnchanged(span) => {
+                rows.prefetch_lock_and_ttl_rows((&span.range.start, &span.range.end), page_bytes / SHORT_ROW_BYTES)
             }
             _ => Ok(()),
         },
@@ -122,7 +122,7 @@ pub fn log(rows: &Prefetcher, miss: &CacheMiss, bytes: u64) -> Result<(), Engine
 }
 
 /// Prefetches the rows for one increment of background work, from the uncached row in `miss` up to `end`.
-pub fn background_work(
+pub fn prefetch_for_background_work(
     rows: &Prefetcher,
     kind: BackgroundWork,
     miss: &CacheMiss,
@@ -133,20 +133,20 @@ pub fn background_work(
     let limits = (BUDGET_ROWS.get(), bytes as usize);
     ignore_non_fatal(|| {
         match kind {
-            BackgroundWork::LeaderScans => rows.prefetch_flagged((&miss.key, end), limits.0),
+            BackgroundWork::LeaderScans => rows.prefetch_lock_and_ttl_rows((&miss.key, end), limits.0),
             BackgroundWork::Merges => {
                 rows.prefetch_range(miss.table, range, (usize::MAX, limits.1), PrefetchDepth::Value)
             }
             BackgroundWork::LastCopyChecks => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Value),
             // An installation first deletes the old rows, and then moves the staged ones. Only the move needs the
             // values.
-            BackgroundWork::Installations if miss.table == Table::Stage => {
+            BackgroundWork::SnapshotInstallations if miss.table == Table::Stage => {
                 rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Value)
             }
             BackgroundWork::Splits
             | BackgroundWork::Garbage
             | BackgroundWork::StaleStagedRows
-            | BackgroundWork::Installations => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Header),
+            | BackgroundWork::SnapshotInstallations => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Header),
         }?;
         // If the miss was in the value log, fetch that value explicitly. Prefetching only the headers can skip it,
         // because a row's header may be longer than its first byte suggests.

@@ -53,11 +53,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// pause.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a write pause, no new pause starts for this multiple of its length.
-const COOLDOWN_FACTOR: u32 = 9;
+const WRITE_PAUSE_COOLDOWN_FACTOR: u32 = 9;
 
 /// The maximum number of locked keys listed for each shard in a consistent snapshot. Further locks are looked up in the
 /// view.
-const LOCKS_MAX: Threshold<usize> = threshold!("cut-locks", 256);
+const LISTED_LOCKS_MAX: Threshold<usize> = threshold!("cut-locks", 256);
 
 /// A pause of all writes on this store, during which it pins the view for a consistent snapshot.
 struct WritePause {
@@ -66,12 +66,12 @@ struct WritePause {
     /// The coordinator's pending request. `None` once the view is pinned and the response is sent.
     ticket: Option<Ticket>,
     /// Whether to pin the view without waiting any longer for leaders to apply their logs.
-    must_pin_now: bool,
+    must_pin_view_now: bool,
     since: Instant,
     until: Instant,
     writes: Vec<PendingDataRequest>,
     /// The latest order from Prophet for each shard, deferred until the pause ends.
-    orders: BTreeMap<ShardId, OperatorCommand>,
+    deferred_operator_commands: BTreeMap<ShardId, OperatorCommand>,
 }
 
 /// One shard's part of a consistent snapshot.
@@ -80,9 +80,9 @@ pub struct SnapshotShardView {
     shard: ShardId,
     range: KeyRange,
     /// The leader's term and the last log index when the view was pinned.
-    log_position: (u64, u64),
+    term_and_last_index: (u64, u64),
     /// The time on the shard's TTL clock when the view was pinned, in milliseconds.
-    time: u64,
+    ttl_clock_millis: u64,
     /// An upper bound for the Unix time in milliseconds at `time`, if known. See [`ShardViewTime`].
     unix_millis: Option<u64>,
     /// The shard's revision in the view. See [`ShardViewRevision`].
@@ -100,7 +100,7 @@ impl SnapshotShardView {
 
     /// Returns whether this store still leads the shard, and the shard's log is unchanged since the view was pinned.
     pub fn has_same_log(&self, replicas: &Replicas) -> bool {
-        replicas.group(self.shard).and_then(|group| group.fully_applied_position()) == Some(self.log_position)
+        replicas.group(self.shard).and_then(|group| group.fully_applied_position()) == Some(self.term_and_last_index)
     }
 }
 
@@ -119,9 +119,9 @@ struct PinnedSnapshot {
     since: Instant,
     /// The shards that may join the snapshot, if their logs stay unchanged. `None` once the coordinator has sent
     /// `Resume`, which starts their leadership checks.
-    candidates: Option<Vec<SnapshotShardView>>,
+    candidate_shards: Option<Vec<SnapshotShardView>>,
     /// The shards whose leadership is being confirmed, keyed by the token of the confirming read.
-    confirming: BTreeMap<u64, SnapshotShardView>,
+    awaiting_leader_confirmation: BTreeMap<u64, SnapshotShardView>,
     /// The shards that this snapshot serves, because a quorum has confirmed their leader, keyed by start key.
     shard_views: BTreeMap<Vec<u8>, SnapshotShardView>,
     /// The pending `Resume` request, which waits for the leadership confirmations.
@@ -139,7 +139,7 @@ impl PinnedSnapshot {
             .filter(|shard_view| shard_view.range.contains(key))
     }
 
-    fn ranges(&self) -> ConsistentSnapshotReply {
+    fn shard_ranges_reply(&self) -> ConsistentSnapshotReply {
         ConsistentSnapshotReply::ShardViews(
             self.shard_views.values().map(|shard_view| shard_view.range.clone()).collect(),
         )
@@ -151,13 +151,13 @@ impl PinnedSnapshot {
 pub struct ConsistentSnapshots {
     pause: Option<WritePause>,
     /// The earliest time at which the next write pause may start.
-    cooldown_until: Instant,
+    next_pause_allowed_at: Instant,
     /// Reserves the next write pause for an administrator: the id of that snapshot attempt, and the time until which
     /// other users' snapshots are rejected. Cleared when the attempt reaches its `Resume` step.
     admin_reservation: Option<(ConsistentSnapshotId, Instant)>,
     /// Until this time, all write pauses are reserved for the consistent snapshots that scans share
     /// ([`SnapshotPurpose::Shared`]).
-    reserved_for_shared_until: Instant,
+    shared_snapshots_only_until: Instant,
     pinned: BTreeMap<ConsistentSnapshotId, PinnedSnapshot>,
     /// The queued requests for rows, which the next ready cycle serves.
     page_requests: VecDeque<QueuedPageRequest>,
@@ -177,14 +177,14 @@ impl ConsistentSnapshots {
     pub fn defer_order(&mut self, order: OperatorCommand) -> bool {
         let Some(pause) = &mut self.pause else { return false };
         probe!(ConsistentSnapshots, "an order of Prophet waits for a cut");
-        pause.orders.insert(order.shard, order);
+        pause.deferred_operator_commands.insert(order.shard, order);
         true
     }
 
     /// Removes and returns Prophet's orders that were deferred during the write pause for the consistent snapshot `id`.
-    pub fn take_orders(&mut self, id: ConsistentSnapshotId) -> BTreeMap<ShardId, OperatorCommand> {
+    pub fn take_deferred_operator_commands(&mut self, id: ConsistentSnapshotId) -> BTreeMap<ShardId, OperatorCommand> {
         let pause = self.pause.as_mut().filter(|pause| pause.snapshot_id == id);
-        pause.map(|pause| std::mem::take(&mut pause.orders)).unwrap_or_default()
+        pause.map(|pause| std::mem::take(&mut pause.deferred_operator_commands)).unwrap_or_default()
     }
 
     /// Defers a write until the pause ends.
@@ -207,7 +207,7 @@ impl ConsistentSnapshots {
 
     /// Returns the key ranges that this store serves in a consistent snapshot.
     pub fn served_ranges(&self, id: ConsistentSnapshotId) -> ConsistentSnapshotReply {
-        self.pinned.get(&id).map_or(ConsistentSnapshotReply::NotFound, PinnedSnapshot::ranges)
+        self.pinned.get(&id).map_or(ConsistentSnapshotReply::NotFound, PinnedSnapshot::shard_ranges_reply)
     }
 
     /// Builds the response to [`ConsistentSnapshotStep::Revisions`].
@@ -220,13 +220,13 @@ impl ConsistentSnapshots {
             more_locks_from: shard_view.more_locks_from.clone(),
         });
         let time_of = |shard_view: &SnapshotShardView| {
-            Some(ShardViewTime { shard: shard_view.shard, time: shard_view.time, stamp: shard_view.unix_millis? })
+            Some(ShardViewTime { shard: shard_view.shard, time: shard_view.ttl_clock_millis, ttl_base_unix_millis: shard_view.unix_millis? })
         };
         let times = Vec::from_iter(snapshot.shard_views.values().filter_map(time_of));
         if times.is_empty() {
             return ConsistentSnapshotReply::Revisions(cx.id, cx.incarnation, revisions.collect());
         }
-        ConsistentSnapshotReply::StampedRevisions(cx.id, cx.incarnation, revisions.collect(), times)
+        ConsistentSnapshotReply::RevisionsWithTimes(cx.id, cx.incarnation, revisions.collect(), times)
     }
 
     /// Builds the response to [`ConsistentSnapshotStep::ChangedKeys`]. Since the snapshot was taken, the replica may
@@ -261,7 +261,7 @@ impl ConsistentSnapshots {
 
     /// Creates the consistent snapshot `id` from the view and shards of the existing snapshot `shared`, without pausing
     /// writes.
-    pub fn copy(
+    pub fn copy_shared_snapshot(
         &mut self,
         shared: ConsistentSnapshotId,
         id: ConsistentSnapshotId,
@@ -280,8 +280,8 @@ impl ConsistentSnapshots {
             view: PinnedView::new(original.view.get()),
             purpose,
             since: cx.now,
-            candidates: None,
-            confirming: BTreeMap::new(),
+            candidate_shards: None,
+            awaiting_leader_confirmation: BTreeMap::new(),
             shard_views: original.shard_views.clone(),
             ticket: None,
             last_request_at: cx.now,
@@ -311,9 +311,9 @@ impl ConsistentSnapshots {
         now: Instant,
     ) {
         assert!(!self.is_paused(), "consistent snapshot {snapshot_id}: writes are already paused");
-        invariant!(now >= self.cooldown_until, "consistent snapshot {snapshot_id} paused writes during the cooldown");
+        invariant!(now >= self.next_pause_allowed_at, "consistent snapshot {snapshot_id} paused writes during the cooldown");
         invariant!(
-            purpose == SnapshotPurpose::Shared
+            purpose == SnapshotPurpose::SharedByScans
                 || self.admin_reservation.is_none_or(|(own, until)| own == snapshot_id || until <= now),
             "consistent snapshot {snapshot_id} took a write pause reserved for an administrator"
         );
@@ -325,11 +325,11 @@ impl ConsistentSnapshots {
             snapshot_id,
             purpose,
             ticket: Some(ticket),
-            must_pin_now: false,
+            must_pin_view_now: false,
             since,
             until,
             writes,
-            orders,
+            deferred_operator_commands: orders,
         });
     }
 
@@ -338,7 +338,7 @@ impl ConsistentSnapshots {
     pub fn on_pause_timer(&mut self, id: ConsistentSnapshotId, is_over: bool) -> bool {
         let Some(pause) = self.pause.as_mut().filter(|pause| pause.snapshot_id == id) else { return false };
         probe!(ConsistentSnapshots, is_over, "a store resumes its writes by itself");
-        pause.must_pin_now = true;
+        pause.must_pin_view_now = true;
         is_over
     }
 
@@ -361,7 +361,7 @@ impl ConsistentSnapshots {
         };
         let duration = now.since(since);
         out.trace_events.push(TraceEvent::WritesResumed { since, duration });
-        self.cooldown_until = now + duration.min(RESUME_TIMEOUT) * COOLDOWN_FACTOR;
+        self.next_pause_allowed_at = now + duration.min(RESUME_TIMEOUT) * WRITE_PAUSE_COOLDOWN_FACTOR;
         if let Some(ticket) = ticket {
             out.send_before_commit.push(Send::ConsistentSnapshot {
                 ticket,
@@ -379,9 +379,9 @@ impl ConsistentSnapshots {
     }
 
     /// Removes and returns the shards that may join the consistent snapshot. Only its first `Resume` gets them.
-    pub fn take_candidates(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
+    pub fn take_candidate_shard_views(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
         self.admin_reservation.take_if(|(reserved_for, _)| *reserved_for == id);
-        self.pinned.get_mut(&id)?.candidates.take()
+        self.pinned.get_mut(&id)?.candidate_shards.take()
     }
 
     /// Makes a `Resume` request wait for the leadership confirmations in `confirming`. Returns the response immediately
@@ -394,16 +394,16 @@ impl ConsistentSnapshots {
     ) -> Option<ConsistentSnapshotReply> {
         let snapshot = self.pinned.get_mut(&id).expect("consistent snapshot exists");
         assert!(
-            snapshot.candidates.is_none() && snapshot.shard_views.is_empty(),
+            snapshot.candidate_shards.is_none() && snapshot.shard_views.is_empty(),
             "consistent snapshot {id} has shards before its Resume step"
         );
-        snapshot.confirming = confirming;
+        snapshot.awaiting_leader_confirmation = confirming;
         planted!(ConsistentSnapshotWithoutQuorum, {
-            let unconfirmed = std::mem::take(&mut snapshot.confirming).into_values();
+            let unconfirmed = std::mem::take(&mut snapshot.awaiting_leader_confirmation).into_values();
             snapshot.shard_views.extend(unconfirmed.map(|shard_view| (shard_view.range.start.clone(), shard_view)));
         });
-        if snapshot.confirming.is_empty() {
-            return Some(snapshot.ranges());
+        if snapshot.awaiting_leader_confirmation.is_empty() {
+            return Some(snapshot.shard_ranges_reply());
         }
         snapshot.ticket = Some(ticket);
         None
@@ -412,11 +412,11 @@ impl ConsistentSnapshots {
     /// Handles the result of a read that confirms leadership for a consistent snapshot. Returns the response to
     /// `Resume` after the last confirmation.
     pub fn confirm_shard_view(&mut self, token: u64, is_confirmed: bool) -> Option<Send> {
-        let snapshot = self.pinned.values_mut().find(|snapshot| snapshot.confirming.contains_key(&token))?;
-        let shard_view = snapshot.confirming.remove(&token).filter(|_| is_confirmed);
+        let snapshot = self.pinned.values_mut().find(|snapshot| snapshot.awaiting_leader_confirmation.contains_key(&token))?;
+        let shard_view = snapshot.awaiting_leader_confirmation.remove(&token).filter(|_| is_confirmed);
         snapshot.shard_views.extend(shard_view.map(|shard_view| (shard_view.range.start.clone(), shard_view)));
-        let ticket = snapshot.ticket.take_if(|_| snapshot.confirming.is_empty())?;
-        Some(Send::ConsistentSnapshot { ticket, reply: snapshot.ranges() })
+        let ticket = snapshot.ticket.take_if(|_| snapshot.awaiting_leader_confirmation.is_empty())?;
+        Some(Send::ConsistentSnapshot { ticket, reply: snapshot.shard_ranges_reply() })
     }
 
     /// Returns whether the view for the current write pause should be pinned now: all leaders have applied their logs,
@@ -424,7 +424,7 @@ impl ConsistentSnapshots {
     pub fn is_view_due(&self, replicas: &Replicas) -> bool {
         let is_applied =
             || replicas.groups().all(|(_, group)| !group.is_leader() || group.fully_applied_position().is_some());
-        self.pause.as_ref().is_some_and(|pause| pause.ticket.is_some() && (pause.must_pin_now || is_applied()))
+        self.pause.as_ref().is_some_and(|pause| pause.ticket.is_some() && (pause.must_pin_view_now || is_applied()))
     }
 
     /// Pins `view` for the current write pause. The view must contain everything that the raft groups have applied.
@@ -446,7 +446,7 @@ impl ConsistentSnapshots {
             let time = time_of(replica, pause.since)?.max(machine.time());
             let range = &machine.shard().range;
             let mut known = replica.locked_keys(range).cloned();
-            let locked = known.by_ref().take(LOCKS_MAX.get()).collect();
+            let locked = known.by_ref().take(LISTED_LOCKS_MAX.get()).collect();
             // A new leader finds the locks taken under earlier leaders by scanning its rows, so keys that the scan has
             // not reached may have further locks.
             let first_unscanned = ttls.first_unscanned_key(replica).map(|key| key.max(&range.start));
@@ -455,8 +455,8 @@ impl ConsistentSnapshots {
             Some(SnapshotShardView {
                 shard: replica.shard,
                 range: range.clone(),
-                log_position,
-                time,
+                term_and_last_index: log_position,
+                ttl_clock_millis: time,
                 unix_millis: machine.unix_millis_upper_bound(time),
                 revision: machine.revision(),
                 locked,
@@ -467,8 +467,8 @@ impl ConsistentSnapshots {
             view: PinnedView::new(view),
             purpose: pause.purpose,
             since: cx.now,
-            candidates: Some(candidates.collect()),
-            confirming: BTreeMap::new(),
+            candidate_shards: Some(candidates.collect()),
+            awaiting_leader_confirmation: BTreeMap::new(),
             shard_views: BTreeMap::new(),
             ticket: None,
             last_request_at: cx.now,
@@ -511,7 +511,7 @@ impl ConsistentSnapshots {
     ) -> Option<SnapshotPageJob> {
         let QueuedPageRequest { ticket, id, step } = request;
         let key = match &step {
-            ConsistentSnapshotStep::Effects(owner) => &owner.primary[..],
+            ConsistentSnapshotStep::CommittedWrites(owner) => &owner.primary[..],
             ConsistentSnapshotStep::Page { range, .. }
             | ConsistentSnapshotStep::ReversePage { range, .. }
             | ConsistentSnapshotStep::KeysPage { range, .. }
@@ -524,7 +524,7 @@ impl ConsistentSnapshots {
             out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::NotFound });
             return None;
         };
-        Some(SnapshotPageJob { ticket, snapshot_id: id, shard: shard_view.shard, time: shard_view.time, step, view })
+        Some(SnapshotPageJob { ticket, snapshot_id: id, shard: shard_view.shard, ttl_clock_millis: shard_view.ttl_clock_millis, step, view })
     }
 
     /// Builds the response from a finished page read. A corrupt row releases the consistent snapshot.
@@ -551,11 +551,11 @@ impl ConsistentSnapshots {
                 ConsistentSnapshotReply::NotFound
             }
             Ok(Err(EngineError::CorruptValue(key))) => match corrupt_values.refusal(&key) {
-                refusal if refusal.cause == RefusalCause::Lost => ConsistentSnapshotReply::Lost(refusal.to_string()),
+                refusal if refusal.cause == RefusalCause::ValueLost => ConsistentSnapshotReply::Lost(refusal.to_string()),
                 refusal => ConsistentSnapshotReply::RetryLater(refusal.to_string()),
             },
             Ok(Ok(ConsistentSnapshotReply::Page(page))) if let Some(stamp) = stamp => {
-                ConsistentSnapshotReply::StampedPage(page, stamp)
+                ConsistentSnapshotReply::PageWithTimestamp(page, stamp)
             }
             Ok(reply) => reply?,
         };
@@ -571,7 +571,7 @@ impl ConsistentSnapshots {
     pub fn tick(&mut self, now: Instant, is_disk_full: bool, out: &mut StoreReady) {
         let expired = self.pinned.iter_mut().filter_map(|(id, snapshot)| {
             snapshot.view.tick();
-            let timeout = if snapshot.candidates.is_some() { RESUME_TIMEOUT } else { IDLE_TIMEOUT };
+            let timeout = if snapshot.candidate_shards.is_some() { RESUME_TIMEOUT } else { IDLE_TIMEOUT };
             // A pinned view prevents the reuse of disk space, but a large backup takes long. Enforce the age limit only
             // on a full disk.
             (snapshot.view.is_expired() && is_disk_full || now.since(snapshot.last_request_at) > timeout).then_some(*id)
@@ -587,7 +587,7 @@ impl ConsistentSnapshots {
 
     /// Fails the pending leadership confirmations of `shard`, whose raft group is gone.
     pub fn fail_confirmations(&mut self, shard: ShardId, out: &mut StoreReady) {
-        let confirming = self.pinned.values().flat_map(|snapshot| &snapshot.confirming);
+        let confirming = self.pinned.values().flat_map(|snapshot| &snapshot.awaiting_leader_confirmation);
         let tokens: Vec<u64> =
             confirming.filter(|(_, shard_view)| shard_view.shard == shard).map(|(token, _)| *token).collect();
         for token in tokens {
@@ -607,7 +607,7 @@ impl ConsistentSnapshots {
     pub fn check_invariants(&self) {
         for (id, snapshot) in &self.pinned {
             invariant!(
-                snapshot.ticket.is_none() == snapshot.confirming.is_empty(),
+                snapshot.ticket.is_none() == snapshot.awaiting_leader_confirmation.is_empty(),
                 "consistent snapshot {id}: Resume must be pending exactly while confirmations are"
             );
         }
@@ -629,11 +629,11 @@ mod tests {
             snapshot_id,
             purpose: SnapshotPurpose::User,
             ticket: Some(Ticket(7)),
-            must_pin_now: false,
+            must_pin_view_now: false,
             since: at(0),
             until: at(10),
             writes: vec![],
-            orders: BTreeMap::new(),
+            deferred_operator_commands: BTreeMap::new(),
         };
         let mut snapshots = ConsistentSnapshots { pause: Some(pause), ..ConsistentSnapshots::default() };
         let mut out = StoreReady::default();
@@ -642,7 +642,7 @@ mod tests {
         assert!(snapshots.end_pause(other, at(5), &mut out).is_empty() && snapshots.is_paused());
         assert_eq!([snapshots.overdue_pause(at(9)), snapshots.overdue_pause(at(10))], [None, Some(snapshot_id)]);
         assert!(snapshots.end_pause(snapshot_id, at(10), &mut out).is_empty() && !snapshots.is_paused());
-        assert_eq!(snapshots.cooldown_until, at(100));
+        assert_eq!(snapshots.next_pause_allowed_at, at(100));
         assert_matches!(
             out.send_before_commit[..],
             [Send::ConsistentSnapshot { ticket: Ticket(7), reply: ConsistentSnapshotReply::RetryLater(_) }]

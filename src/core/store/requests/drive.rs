@@ -81,24 +81,24 @@ impl Store {
             ConsistentSnapshotStep::Pause(length, false) => {
                 self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::User)
             }
-            ConsistentSnapshotStep::PauseShared(length) => {
-                self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::Shared)
+            ConsistentSnapshotStep::PauseForSharedSnapshot(length) => {
+                self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::SharedByScans)
             }
-            ConsistentSnapshotStep::AnnounceShared => {
-                Some(self.jobs.consistent_snapshots.announce_shared(&mut self.cx))
+            ConsistentSnapshotStep::AnnounceSharedSnapshot => {
+                Some(self.jobs.consistent_snapshots.reserve_pause_for_shared_snapshot(&mut self.cx))
             }
-            ConsistentSnapshotStep::Copy { shared, is_admin } => {
+            ConsistentSnapshotStep::CopySharedSnapshot { shared, is_admin } => {
                 let purpose = if is_admin { SnapshotPurpose::Admin } else { SnapshotPurpose::User };
-                Some(self.jobs.consistent_snapshots.copy(shared, id, purpose, &self.cx))
+                Some(self.jobs.consistent_snapshots.copy_shared_snapshot(shared, id, purpose, &self.cx))
             }
-            ConsistentSnapshotStep::Resume => self.resume_after_snapshot(ticket, id),
+            ConsistentSnapshotStep::ResumeWrites => self.resume_after_snapshot(ticket, id),
             ConsistentSnapshotStep::ShardViews => Some(self.jobs.consistent_snapshots.served_ranges(id)),
             ConsistentSnapshotStep::Release => {
                 self.end_pause(id);
                 self.jobs.consistent_snapshots.release(id, &mut self.cx.out);
                 Some(ConsistentSnapshotReply::NotFound)
             }
-            ConsistentSnapshotStep::Revisions => {
+            ConsistentSnapshotStep::ListShardRevisions => {
                 self.jobs.history_budget.keep_for_backup(&mut self.replicas, self.cx.now);
                 Some(self.jobs.consistent_snapshots.revisions(id, &self.cx))
             }
@@ -108,7 +108,7 @@ impl Store {
             ConsistentSnapshotStep::Page { .. }
             | ConsistentSnapshotStep::ReversePage { .. }
             | ConsistentSnapshotStep::KeysPage { .. }
-            | ConsistentSnapshotStep::Effects(_)
+            | ConsistentSnapshotStep::CommittedWrites(_)
             | ConsistentSnapshotStep::LockedKeys(_)
             | ConsistentSnapshotStep::Rows { .. } => {
                 self.jobs.consistent_snapshots.queue_page_request(ticket, id, step, self.cx.config.requests_max)
@@ -137,7 +137,7 @@ impl Store {
     }
 
     pub(in crate::store) fn end_pause(&mut self, id: ConsistentSnapshotId) {
-        let orders = self.jobs.consistent_snapshots.take_orders(id);
+        let orders = self.jobs.consistent_snapshots.take_deferred_operator_commands(id);
         for write in self.jobs.consistent_snapshots.end_pause(id, self.cx.now, &mut self.cx.out) {
             self.restart_request(write);
         }
@@ -151,13 +151,13 @@ impl Store {
     /// Handles `Resume`: starts a quorum check of the leadership of each shard whose log is unchanged, and ends the
     /// write pause.
     fn resume_after_snapshot(&mut self, ticket: Ticket, id: ConsistentSnapshotId) -> Option<ConsistentSnapshotReply> {
-        let Some(candidates) = self.jobs.consistent_snapshots.take_candidates(id) else {
+        let Some(candidates) = self.jobs.consistent_snapshots.take_candidate_shard_views(id) else {
             return Some(ConsistentSnapshotReply::NotFound);
         };
         let mut confirming = BTreeMap::new();
         for candidate in candidates {
             let shard = candidate.shard();
-            let token = self.cx.tokens.issue();
+            let token = self.cx.proposal_tokens.issue();
             let is_same = candidate.has_same_log(&self.replicas);
             probe!(ConsistentSnapshots, !is_same, "the log of a shard changes during the pause of a cut");
             planted!(ConsistentSnapshotWithChangedLog, let is_same = true);
@@ -191,7 +191,7 @@ impl Store {
             let ttls = &self.jobs.ttls;
             let now = self.cx.now;
             let time_of = |replica: &Replica, arrived| {
-                let can_join = is_disk_full || !ttls.may_show_overdue(replica, arrived);
+                let can_join = is_disk_full || !ttls.may_show_expired_keys(replica, arrived);
                 can_join.then(|| replica.ttl.time_at(now))
             };
             self.jobs.consistent_snapshots.pin_view(view, time_of, ttls, &self.replicas, &mut self.cx);

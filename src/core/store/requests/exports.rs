@@ -42,7 +42,7 @@ struct Export {
     shard: ShardId,
     view: PinnedView,
     /// The time on the shard's TTL clock when the view was pinned, if the pages include TTLs.
-    time: Option<u64>,
+    ttl_clock_millis: Option<u64>,
     /// An upper bound for the Unix time in milliseconds at `time`. See [`crate::wire::Exported::stamp`].
     unix_millis: Option<u64>,
     pending_request: Option<ExportPageRequest>,
@@ -62,7 +62,7 @@ impl Exports {
     }
 
     /// Returns the id of the view that the next export will pin.
-    pub fn next_view(&self, store: StoreId, incarnation: Incarnation) -> PinnedViewId {
+    pub fn next_view_id(&self, store: StoreId, incarnation: Incarnation) -> PinnedViewId {
         PinnedViewId { store, incarnation, number: self.started_count + 1 }
     }
 
@@ -87,7 +87,7 @@ impl Exports {
         let DataReply::Done(OpResult::Exported(page)) = &mut reply else { return reply };
         let time = page.ttls.is_some().then_some(time);
         let unix_millis = time.and_then(|time| replicas.group(shard)?.machine()?.unix_millis_upper_bound(time));
-        page.stamp = unix_millis;
+        page.ttl_base_unix_millis = unix_millis;
         if page.next.is_none() {
             return reply;
         }
@@ -95,7 +95,7 @@ impl Exports {
             return DataReply::Refused(Refusal::overloaded("too many exports are in progress on this store".into()));
         }
         self.started_count += 1;
-        let export = Export { shard, view: PinnedView::new(view), time, unix_millis, pending_request: None };
+        let export = Export { shard, view: PinnedView::new(view), ttl_clock_millis: time, unix_millis, pending_request: None };
         let before = self.in_progress.insert(self.started_count, export);
         assert!(before.is_none(), "duplicate export number");
         reply
@@ -150,7 +150,7 @@ impl Exports {
             "an export outlives the leadership of its replica"
         );
         let held = PinnedViewId { store: cx.id, incarnation: cx.incarnation, number };
-        ExportPageJob { ticket, held, shard: export.shard, from, bytes_max, time: export.time, view }
+        ExportPageJob { ticket, view_id: held, shard: export.shard, from, bytes_max, time: export.ttl_clock_millis, view }
     }
 
     /// Builds the response from a finished page read. The last page releases the export's view.
@@ -159,7 +159,7 @@ impl Exports {
         read: ExportPageResult,
         corrupt_values: &CorruptionTracker,
     ) -> Result<PageResponse, EngineError> {
-        let ExportPageResult { ticket, held, reply } = read;
+        let ExportPageResult { ticket, pinned_view_id: held, reply } = read;
         let refused = |refusal| PageResponse {
             bytes: 0,
             reply: Send::Reply { ticket, reply: DataReply::Refused(refusal) },
@@ -183,7 +183,7 @@ impl Exports {
             }),
         };
         if let DataReply::Done(OpResult::Exported(page)) = &mut reply {
-            page.stamp = export.unix_millis;
+            page.ttl_base_unix_millis = export.unix_millis;
         }
         // Keep the view if the router has requested this page again while it was being read.
         if !has_more(&reply) && export.pending_request.is_none() {

@@ -8,9 +8,9 @@ use crate::{
 
 /// A write counts as small, and gets extra headroom under overload, if its size is at most `requests_bytes_max` divided
 /// by this.
-const SMALL_WRITE_DIVISOR: usize = 1024;
+const SMALL_WRITE_SIZE_DIVISOR: usize = 1024;
 /// Small writes are still accepted until the pending bytes exceed `requests_bytes_max` by `1 / HEADROOM_DIVISOR` of it.
-const HEADROOM_DIVISOR: usize = 8;
+const SMALL_WRITE_HEADROOM_DIVISOR: usize = 8;
 
 /// Rejects `op` as overloaded if the store has too many pending requests or bytes.
 pub fn check_load(op: &Op, waiting: &PendingDataRequests, config: &StoreConfig) -> Result<(), Refusal> {
@@ -21,7 +21,7 @@ pub fn check_load(op: &Op, waiting: &PendingDataRequests, config: &StoreConfig) 
         || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. }));
     // Give small writes extra room, so that large ones cannot starve them.
     let limit = config.requests_bytes_max;
-    let limit = if op.bytes() <= limit / SMALL_WRITE_DIVISOR { limit + limit / HEADROOM_DIVISOR } else { limit };
+    let limit = if op.bytes() <= limit / SMALL_WRITE_SIZE_DIVISOR { limit + limit / SMALL_WRITE_HEADROOM_DIVISOR } else { limit };
     if !op.is_read() && !is_exempt && bytes > 0 && bytes + op.bytes() > limit {
         let reason = "too many bytes of writes are pending in this store (limits.memory-max)";
         return Err(Refusal::overloaded(reason.into()));

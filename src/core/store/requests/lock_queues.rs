@@ -19,7 +19,7 @@ pub struct KnownLock {
     /// When this leader learned of the lock.
     pub since: Instant,
     /// When the lock is next reported to the node as held for too long.
-    pub report_at: Instant,
+    pub next_overdue_report_at: Instant,
     /// Whether the release of the lock has been proposed.
     pub is_releasing: bool,
 }
@@ -29,7 +29,7 @@ pub struct KnownLock {
 pub struct LockQueue {
     pub lock: Option<KnownLock>,
     /// The dequeued request that is about to lock the key. The queue is blocked until that request has a result.
-    pub in_flight: Option<Ticket>,
+    pub in_flight_lock_request: Option<Ticket>,
     /// The waiting writes, ordered by deadline.
     pub writes: BTreeMap<(Instant, Ticket), PendingDataRequest>,
     pub reads: Vec<PendingDataRequest>,
@@ -41,7 +41,7 @@ impl LockQueue {
     }
 
     pub fn has_requests(&self) -> bool {
-        self.in_flight.is_some() || !self.writes.is_empty() || !self.reads.is_empty()
+        self.in_flight_lock_request.is_some() || !self.writes.is_empty() || !self.reads.is_empty()
     }
 
     /// Returns whether a new write can skip the queue: the lock's release is already proposed, and no other request is

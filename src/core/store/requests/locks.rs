@@ -29,7 +29,7 @@ use crate::{
     raft::Refused,
     shard::ShardView,
     store::{
-        Overdue, Send, Ticket,
+        OverdueTxnKeys, Send, Ticket,
         context::Context,
         lifecycle::replica::{Replica, Replicas},
     },
@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// The age at which a lock is reported to the node, which then checks whether its transaction is still running.
-const LOCK_REPORT_AGE: Duration = Duration::from_millis(200);
+const REPORT_LOCK_OLDER_THAN: Duration = Duration::from_millis(200);
 /// The interval at which a long-held lock is reported again.
 const LOCK_REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -121,7 +121,7 @@ impl Replica {
             queue.lock = Some(KnownLock {
                 owner: owner.clone(),
                 since: now,
-                report_at: now + LOCK_REPORT_AGE,
+                next_overdue_report_at: now + REPORT_LOCK_OLDER_THAN,
                 is_releasing: false,
             });
             // After a broken connection, a retry may be queued behind its first attempt, whose response is lost, and
@@ -147,7 +147,7 @@ impl Replica {
                 }
                 TxnOp::Lock(lock_request) => {
                     match lock_request.keys.iter().position(|(key, _)| is_blocked(key, Some(lock_request.owner.id))) {
-                        Some(position) if lock_request.waits && position > 0 => {
+                        Some(position) if lock_request.waits_on_conflict && position > 0 => {
                             *op = Arc::new(TxnOp::Lock(LockRequest {
                                 keys: lock_request.keys[..position].to_vec(),
                                 ..lock_request.clone()
@@ -189,7 +189,7 @@ impl Replica {
     /// key for just as long. If the node is alive, it resends the requests, which regain their positions because the
     /// queue is ordered by deadline.
     fn refuse_coordinator_requests(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
-        let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.since) >= LOCK_REPORT_AGE;
+        let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.since) >= REPORT_LOCK_OLDER_THAN;
         let Some(queue) = self.queue_mut(key).filter(|queue| queue.lock.as_ref().is_some_and(is_overdue)) else {
             return;
         };
@@ -205,7 +205,7 @@ impl Replica {
     /// Dequeues the write with the earliest deadline, if the key is free. Drops the queue if it has no writes left.
     pub fn next_queued_write(&mut self, key: &Bytes) -> Option<PendingDataRequest> {
         let shard = self.shard;
-        let queue = self.queue_mut(key).filter(|queue| queue.lock.is_none() && queue.in_flight.is_none())?;
+        let queue = self.queue_mut(key).filter(|queue| queue.lock.is_none() && queue.in_flight_lock_request.is_none())?;
         let Some((_, write)) = queue.writes.pop_first() else {
             self.locks.as_mut()?.by_key.remove(key);
             return None;
@@ -222,8 +222,8 @@ impl Replica {
     pub fn block_queue_on(&mut self, key: &[u8], ticket: Ticket) {
         let shard = self.shard;
         if let Some(queue) = self.queue_mut(key) {
-            assert!(queue.in_flight.is_none(), "{shard}: two lock requests for one key are in flight");
-            queue.in_flight = Some(ticket);
+            assert!(queue.in_flight_lock_request.is_none(), "{shard}: two lock requests for one key are in flight");
+            queue.in_flight_lock_request = Some(ticket);
         }
     }
 }
@@ -235,7 +235,7 @@ pub struct LockScheduler {
     ready_queues: BTreeSet<(ShardId, Bytes)>,
     /// The keys whose locks have been held for too long. Each is reported to the node if the stored row is still
     /// locked.
-    to_report: BTreeSet<(ShardId, Bytes)>,
+    overdue_locks_to_report: BTreeSet<(ShardId, Bytes)>,
 }
 
 impl LockScheduler {
@@ -308,8 +308,8 @@ impl LockScheduler {
     #[inline]
     pub fn wake_queue_of(&mut self, replica: &mut Replica, request: &PendingDataRequest) {
         let WaitState::DequeuedFrom(key) = &request.wait_state else { return };
-        if let Some(queue) = replica.queue_mut(key).filter(|queue| queue.in_flight == Some(request.ticket)) {
-            queue.in_flight = None;
+        if let Some(queue) = replica.queue_mut(key).filter(|queue| queue.in_flight_lock_request == Some(request.ticket)) {
+            queue.in_flight_lock_request = None;
             self.ready_queues.insert((request.shard, key.clone()));
         }
     }
@@ -359,9 +359,9 @@ impl LockScheduler {
                 expiring
                     .extend(queue.writes.extract_if(..(cutoff, Ticket(0)), |_, _| true).map(|(_, request)| request));
                 expiring.extend(queue.reads.extract_if(.., |request| request.deadline < cutoff));
-                if let Some(lock) = queue.lock.as_mut().filter(|lock| lock.report_at <= cx.now) {
-                    lock.report_at = cx.now + LOCK_REPORT_INTERVAL;
-                    self.to_report.insert((shard, key.clone()));
+                if let Some(lock) = queue.lock.as_mut().filter(|lock| lock.next_overdue_report_at <= cx.now) {
+                    lock.next_overdue_report_at = cx.now + LOCK_REPORT_INTERVAL;
+                    self.overdue_locks_to_report.insert((shard, key.clone()));
                 }
             }
         }
@@ -400,11 +400,11 @@ impl LockScheduler {
         now: Instant,
         failed: &mut Vec<(ShardId, String)>,
     ) -> Result<Vec<Send>, EngineError> {
-        if self.to_report.is_empty() {
+        if self.overdue_locks_to_report.is_empty() {
             return Ok(Vec::new());
         }
-        let mut overdue = BTreeMap::<(ShardId, LockOwner), Overdue>::new();
-        for (shard, key) in std::mem::take(&mut self.to_report) {
+        let mut overdue = BTreeMap::<(ShardId, LockOwner), OverdueTxnKeys>::new();
+        for (shard, key) in std::mem::take(&mut self.overdue_locks_to_report) {
             if failed.last().is_some_and(|(failed_shard, _)| *failed_shard == shard) {
                 continue;
             }
@@ -419,20 +419,20 @@ impl LockScheduler {
                 Err(error) => return Err(error),
                 Ok(Ok(row)) if row.lock().is_some_and(|lock| lock.owner == owner) => {
                     let lock = LongLock { id: owner.id, shard, age };
-                    let new = Overdue { lock, owner: owner.clone(), keys: Vec::new() };
+                    let new = OverdueTxnKeys { lock, owner: owner.clone(), keys: Vec::new() };
                     overdue.entry((shard, owner)).or_insert(new).keys.push(key);
                 }
                 Ok(_) => self.release(replica, key),
             }
         }
-        Ok(overdue.into_values().map(|overdue| Send::Overdue(Box::new(overdue))).collect())
+        Ok(overdue.into_values().map(|overdue| Send::OverdueLocks(Box::new(overdue))).collect())
     }
 
     /// Returns whether the next ready cycle has a wait queue to wake or a lock to report, provided that writes are not
     /// paused.
     #[inline]
     pub fn has_work(&self) -> bool {
-        !self.ready_queues.is_empty() || !self.to_report.is_empty()
+        !self.ready_queues.is_empty() || !self.overdue_locks_to_report.is_empty()
     }
 
     /// Asserts that each wait queue has an event that will wake it.
@@ -440,7 +440,7 @@ impl LockScheduler {
         for replica in replicas.iter() {
             let shard = replica.shard;
             for (key, queue) in replica.lock_queues() {
-                match queue.in_flight {
+                match queue.in_flight_lock_request {
                     Some(ticket) => invariant!(
                         cx.waiting.in_raft_groups().any(|request| request.ticket == ticket),
                         "{shard}: the queue of {key:?} waits behind a request that has its result"
@@ -471,7 +471,7 @@ impl LockDecision {
     fn for_locked_key(key: &Bytes, request: &PendingDataRequest) -> LockDecision {
         let waits = match &request.op {
             Op::Txn(op) => match &**op {
-                TxnOp::Lock(lock_request) => lock_request.waits,
+                TxnOp::Lock(lock_request) => lock_request.waits_on_conflict,
                 // A commit never waits: its transaction may already hold locks on later keys, so waiting could
                 // deadlock.
                 TxnOp::Commit(..) => false,

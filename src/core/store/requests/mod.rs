@@ -30,19 +30,19 @@ use crate::{
     planted,
     probe::probe,
     raft::{Group, Outcome, Refused},
-    shard::{BlockingLock, Command, ProposalContext, ReadBlocker, Reply, ShardView, Transacted, deduct_wait},
+    shard::{BlockingLock, Command, ProposalContext, ReadBlocker, Reply, ShardView, TxnCommandResult, deduct_wait},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange, Shard, ShardId, ShardRoute, StaleMessage, TraceEvent},
-    wire::{DataReply, DataRequest, Found, Op, OpResult, RangeOp, Refusal, RefusalCause, TxnOp, TxnReply, Written},
+    wire::{DataReply, DataRequest, FoundValue, Op, OpResult, RangeOp, Refusal, RefusalCause, TxnOp, TxnReply, Written},
 };
 
 /// The maximum number of routes returned in one stale-epoch rejection.
-const ROUTES_MAX: Threshold<usize> = threshold!("routes-in-refusal", 64);
+const ROUTES_PER_REFUSAL_MAX: Threshold<usize> = threshold!("routes-in-refusal", 64);
 
 impl Store {
     pub(super) fn handle_request(&mut self, ticket: Ticket, request: DataRequest) {
-        let DataRequest { shard, epoch, timeout, op, is_local } = request;
-        let wait_state = if is_local && op.allows_follower_read() { WaitState::Local } else { WaitState::New };
+        let DataRequest { shard, epoch, timeout, op, is_local_read: is_local } = request;
+        let wait_state = if is_local && op.allows_follower_read() { WaitState::LocalRead } else { WaitState::New };
         self.jobs.copy_pacer.record_client_activity(self.cx.now);
         let request = PendingDataRequest {
             ticket,
@@ -70,12 +70,12 @@ impl Store {
         let since = op.min_version();
         if since > self.cx.max_required_version {
             self.cx.max_required_version = since;
-            self.cx.out.trace_events.push(TraceEvent::VersionUsed { version: self.cx.max_required_version });
+            self.cx.out.trace_events.push(TraceEvent::ClusterVersionRequired { version: self.cx.max_required_version });
         }
         let is_late = deadline <= self.cx.now;
         if is_late {
             probe!(Routing, "a request waits in a store until its sender has given up");
-            self.trace_stale(shard, StaleMessage::Late);
+            self.trace_stale(shard, StaleMessage::SenderTimedOut);
             return Err(Refusal::deadline_exceeded());
         }
         check_limits(&op, &self.cx.config)?;
@@ -97,7 +97,7 @@ impl Store {
         let Some((group, descriptor)) =
             self.replicas.group(shard).and_then(|group| Some((group, group.machine()?.shard())))
         else {
-            let routes = self.routes_between(None, op.key());
+            let routes = self.routes_for_misrouted_key(None, op.key());
             return Err(if routes.is_empty() {
                 RefusalCause::NoSuchShard(shard).into()
             } else {
@@ -108,7 +108,7 @@ impl Store {
         planted!(DropRangeCheck if op.is_read(), let is_stale = false);
         planted!(ReadAcrossSplit if op.is_read() && epoch_version + 1 == descriptor.epoch.version, let is_stale = false);
         if is_stale {
-            let routes = self.routes_between(Some(descriptor), op.key());
+            let routes = self.routes_for_misrouted_key(Some(descriptor), op.key());
             invariant!(
                 !routes.is_empty() || !descriptor.range.contains(op.key()),
                 "{shard}: stale epoch error has no route"
@@ -174,7 +174,7 @@ impl Store {
                     }
                 }
                 RangeOp::Delete(_) | RangeOp::RaiseGeneration { .. } => self.begin_write(request, epoch_version),
-                RangeOp::List { .. } | RangeOp::Check(_) => self.begin_read(request),
+                RangeOp::List { .. } | RangeOp::CheckUnchanged(_) => self.begin_read(request),
             },
             op if op.is_read() => self.begin_read(request),
             _ => self.begin_write(request, epoch_version),
@@ -185,13 +185,13 @@ impl Store {
     /// Returns the routes to send back for a request with a stale route: the shard that it addressed, the shard that
     /// owns its key, and all shards in between, which came from the same splits. Shards that the current batch creates
     /// are included, since only the stores of their parent know of them yet.
-    fn routes_between(&self, addressed: Option<&Shard>, key: &[u8]) -> Vec<ShardRoute> {
+    fn routes_for_misrouted_key(&self, addressed: Option<&Shard>, key: &[u8]) -> Vec<ShardRoute> {
         let mut range = KeyRange::of_key(key);
         if let Some(addressed) = addressed.filter(|addressed| *addressed.range.start < *key) {
             range.start.clone_from(&addressed.range.start);
         }
         let shards = self.cx.keys.shards_in(&range);
-        let last = shards.len().saturating_sub(ROUTES_MAX.get());
+        let last = shards.len().saturating_sub(ROUTES_PER_REFUSAL_MAX.get());
         shards[last..].iter().filter_map(|shard| self.replicas.route(*shard, self.cx.id)).collect()
     }
 
@@ -226,7 +226,7 @@ impl Store {
             );
         }
         if let Op::Write(write) = &op
-            && let Some(expiry) = self.jobs.ttls.expiry_to_remove_first(&mut self.replicas[shard], write, &self.cx)?
+            && let Some(expiry) = self.jobs.ttls.expiry_blocking_write(&mut self.replicas[shard], write, &self.cx)?
         {
             self.propose_removal(shard, vec![(write.key.clone(), expiry)]);
         }
@@ -237,7 +237,7 @@ impl Store {
             Op::Txn(op) => Command::Txn(op, proposal),
             _ => unreachable!("only writes and transactions are proposed here"),
         };
-        let token = self.cx.tokens.issue();
+        let token = self.cx.proposal_tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
         self.cx.dirty_shards.insert(shard);
         planted!(AcknowledgeBeforeCommit, {
@@ -254,7 +254,7 @@ impl Store {
             Command::Txn(op, _) => Op::Txn(op),
             _ => unreachable!("command is a write or a transaction"),
         };
-        self.jobs.activity.count(shard, &op);
+        self.jobs.load_meter.count(shard, &op);
         self.cx.waiting.insert(token, PendingDataRequest { ticket, shard, op, accepted_at, deadline, wait_state });
         Ok(())
     }
@@ -267,23 +267,23 @@ impl Store {
     fn begin_read(&mut self, request: PendingDataRequest) -> Result<(), Refused> {
         let shard = request.shard;
         let op = &request.op;
-        let token = self.cx.tokens.issue();
+        let token = self.cx.proposal_tokens.issue();
         let may_ask_leader = op.follower_read_since().is_some_and(|since| self.cx.cluster_version >= since);
         // Do not serve follower or local reads during a snapshot installation: they would block until it ends.
         let is_active = self.replicas.active(shard).is_some();
         let may_ask_leader = may_ask_leader && is_active;
-        let is_local = request.wait_state == WaitState::Local && is_active;
+        let is_local = request.wait_state == WaitState::LocalRead && is_active;
         planted!(ReadAfterRemoval, let is_local = {
             is_local || self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()))
         });
         let accepted = self.with_group(shard, |group| {
             group.allow_direct_reads();
-            if is_local { group.read_applied(token) } else { group.read(token, may_ask_leader) }
+            if is_local { group.queue_stale_read(token) } else { group.read(token, may_ask_leader) }
         });
         accepted.unwrap_or(Err(Refused::NotLeader))?;
         self.cx.dirty_shards.insert(shard);
-        self.jobs.activity.count(shard, &request.op);
-        if self.cx.traces_requests && request.wait_state != WaitState::Local {
+        self.jobs.load_meter.count(shard, &request.op);
+        if self.cx.traces_requests && request.wait_state != WaitState::LocalRead {
             self.cx.out.trace_events.push(TraceEvent::ReadAccepted { shard, token });
         }
         self.cx.waiting.insert(token, request);
@@ -306,15 +306,15 @@ impl Store {
     pub(super) fn handle_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
         self.jobs.is_tombstone_sweep_due |= matches!(outcome, Outcome::Applied(Reply::RangeDeleted { .. }));
         let Some(request) = self.cx.waiting.remove(token) else {
-            let (shard, proposer) = self.cx.tokens.take(token)?;
+            let (shard, proposer) = self.cx.proposal_tokens.take(token)?;
             match proposer {
                 Proposer::Expiry => {
                     self.jobs.ttls.on_removal_outcome(&mut self.replicas[shard], token, &outcome, &self.cx)
                 }
-                Proposer::Clock => self.replicas[shard].ttl.on_clock_outcome(&outcome),
+                Proposer::ClockUpdate => self.replicas[shard].ttl.on_clock_outcome(&outcome),
                 Proposer::Split => self.jobs.splits.on_outcome(shard, token, &outcome, &mut self.cx),
-                Proposer::Freeze => self.jobs.merges.on_outcome(shard, token, &outcome, &mut self.cx),
-                Proposer::Sweep => self.jobs.is_tombstone_sweep_due |= matches!(outcome, Outcome::Applied(_)),
+                Proposer::FreezeForMerge => self.jobs.merges.on_outcome(shard, token, &outcome, &mut self.cx),
+                Proposer::TombstoneSweep => self.jobs.is_tombstone_sweep_due |= matches!(outcome, Outcome::Applied(_)),
                 // Nothing to do: if the merge is still unconfirmed, the shard proposes again on a later tick.
                 Proposer::ConfirmMerge => {}
             }
@@ -327,7 +327,7 @@ impl Store {
                 return self.jobs.locks.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx);
             }
             Outcome::Applied(Reply::Transacted(transacted)) => {
-                let Transacted { mut response, released_keys, expiries } = *transacted;
+                let TxnCommandResult { TxnCommandResult: mut response, released_keys, expiries } = *transacted;
                 self.add_unix_time(shard, &mut response);
                 let replica = &mut self.replicas[shard];
                 self.jobs.locks.on_txn_applied(replica, &request, &response, released_keys, &mut self.cx);
@@ -348,7 +348,7 @@ impl Store {
                         &self.cx,
                     );
                 }
-                if written.condition_result.is_done {
+                if written.condition_result.is_applied {
                     self.disk.corruption.record_overwrite(op.key());
                 }
                 DataReply::Done(OpResult::Written(written))
@@ -376,7 +376,7 @@ impl Store {
             }
             Outcome::Applied(Reply::Invalid(reason)) => DataReply::Refused(Refusal::invalid(reason)),
             Outcome::Applied(Reply::StaleEpoch(current) | Reply::DescriptorChanged(current)) => {
-                DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(Some(&current), op.key())).into())
+                DataReply::Refused(RefusalCause::StaleEpoch(self.routes_for_misrouted_key(Some(&current), op.key())).into())
             }
             Outcome::Refused(refused) => DataReply::Refused(self.replicas.to_refusal(shard, refused)),
             Outcome::Unknown => DataReply::Unknown("leadership was lost before the write was decided".into()),
@@ -422,7 +422,7 @@ impl Store {
         let times = self.jobs.ttls.read_times(&self.replicas[shard], request, leader_time, is_disk_full, self.cx.now);
         let waited_for = if let WaitState::WaitedFor(id) = wait_state { Some(*id) } else { None };
         planted!(ReadLocallyDuringInstall, keep unguarded = ShardView::new(rows.view, shard));
-        planted!(ReadLocallyDuringInstall if *wait_state == WaitState::Local, let rows = {
+        planted!(ReadLocallyDuringInstall if *wait_state == WaitState::LocalRead, let rows = {
             unguarded.is_installing.get_or_init(|| false);
             &unguarded
         });
@@ -432,13 +432,13 @@ impl Store {
             return Ok(Some(scan));
         }
         let op = &self.cx.waiting.get(token).expect("read is pending").op;
-        let export_view = self.jobs.exports.next_view(self.cx.id, self.cx.incarnation);
+        let export_view = self.jobs.exports.next_view_id(self.cx.id, self.cx.incarnation);
         let replica = &self.replicas[shard];
-        let reader = ReadContext { replica, export_view, times, waited_for };
+        let reader = ReadContext { replica, export_view, times, waited_for_txn: waited_for };
         let own = replica.group().filter(|_| is_view_current).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
         // After two prefetches, block on the disk: the caches may be too small to hold a long page.
-        let may_block = !self.jobs.readers.is_enabled() || self.cx.waiting.prefetches(token) >= 2;
+        let may_block = !self.jobs.readers.is_enabled() || self.cx.waiting.prefetch_count(token) >= 2;
         let blocking_mode = if may_block { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
         let read = catch_panic(|| blocking_mode.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
             .unwrap_or_else(|fault| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, fault.0)))));
@@ -448,7 +448,7 @@ impl Store {
                 Ok(DataReply::Refused(self.disk.corruption.refusal(&key)))
             }
             Err(EngineError::NotCached(miss)) => {
-                let is_waiting = self.prefetch_read(token, miss, rows.view);
+                let is_waiting = self.park_read_and_prefetch(token, miss, rows.view);
                 return Ok(if is_waiting { None } else { self.refuse_read(token) });
             }
             read => read?,
@@ -462,12 +462,12 @@ impl Store {
             let is_waiting = self.remove_and_read_again(shard, token, keys);
             return Ok(if is_waiting { None } else { self.refuse_read(token) });
         }
-        if let Err(ReadBlocker::NoLeaderTime) = read {
+        if let Err(ReadBlocker::LeaderClockUnknown) = read {
             return Ok(self.refuse_read(token));
         }
         probe!(
             Routing,
-            matches!(read, Ok(DataReply::Done(OpResult::Found(Some(Found { millis_left: Some(_), .. }), _))))
+            matches!(read, Ok(DataReply::Done(OpResult::Found(Some(FoundValue { millis_left: Some(_), .. }), _))))
                 && self.cx.waiting.leader_time(token).is_some(),
             "a follower answers a read with the rest of a lifetime"
         );
@@ -491,7 +491,7 @@ impl Store {
         self.cycle.response_bytes += read.as_ref().map_or(0, response_bytes);
         let reply = read.unwrap_or_else(|_not_owned| {
             let addressed = self.replicas.descriptor(shard);
-            DataReply::Refused(RefusalCause::StaleEpoch(self.routes_between(addressed, op.key())).into())
+            DataReply::Refused(RefusalCause::StaleEpoch(self.routes_for_misrouted_key(addressed, op.key())).into())
         });
         Ok(Some(Send::Reply { ticket, reply }))
     }

@@ -31,7 +31,7 @@ pub struct SnapshotPageJob {
     pub(super) snapshot_id: ConsistentSnapshotId,
     pub(super) shard: ShardId,
     /// The time on the shard's TTL clock when the view was pinned, in milliseconds.
-    pub(super) time: u64,
+    pub(super) ttl_clock_millis: u64,
     pub(super) step: ConsistentSnapshotStep,
     pub(super) view: View,
 }
@@ -51,7 +51,7 @@ impl SnapshotPageJob {
     }
 
     pub fn read(self) -> SnapshotPageResult {
-        let SnapshotPageJob { ticket, snapshot_id, shard, time, step, view } = self;
+        let SnapshotPageJob { ticket, snapshot_id, shard, ttl_clock_millis: time, step, view } = self;
         let mut bytes = 0;
         let reply = catch_panic(|| read_step(&ShardView::new(&view, shard), time, &step, &mut bytes));
         SnapshotPageResult { ticket, snapshot_id, shard, reply, bytes: bytes as u64 }
@@ -67,11 +67,11 @@ fn read_step(
     bytes: &mut usize,
 ) -> Result<ConsistentSnapshotReply, EngineError> {
     let reply = match step {
-        ConsistentSnapshotStep::Effects(owner) => shard.row(&owner.primary)?.map(|row| {
+        ConsistentSnapshotStep::CommittedWrites(owner) => shard.row(&owner.primary)?.map(|row| {
             let effects = row.lock().filter(|lock| lock.owner == *owner).and_then(|lock| lock.effects.clone());
             let effects = effects.unwrap_or_default();
             *bytes = effects.iter().filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.bytes())).sum();
-            ConsistentSnapshotReply::Effects(effects)
+            ConsistentSnapshotReply::CommittedWrites(effects)
         }),
         ConsistentSnapshotStep::Page { range, rows_max, bytes_max }
         | ConsistentSnapshotStep::ReversePage { range, rows_max, bytes_max }
@@ -94,11 +94,11 @@ fn read_step(
                 has_room
             })?;
             scanned.map(|(next, end)| {
-                ConsistentSnapshotReply::Page(ConsistentSnapshotPage { rows, next, end, stamp: None })
+                ConsistentSnapshotReply::Page(ConsistentSnapshotPage { rows, next, end, ttl_base_unix_ms: None })
             })
         }
         ConsistentSnapshotStep::Rows { keys, bytes_max } => {
-            let mut page = ConsistentSnapshotPage { rows: Vec::new(), next: None, end: Bytes::new(), stamp: None };
+            let mut page = ConsistentSnapshotPage { rows: Vec::new(), next: None, end: Bytes::new(), ttl_base_unix_ms: None };
             for key in keys {
                 let row = if *bytes < *bytes_max as usize { shard.row(key)?.ok() } else { None };
                 let Some(row) = row else {
@@ -114,7 +114,7 @@ fn read_step(
                 *bytes = keys.iter().map(Bytes::len).sum();
                 let rows =
                     keys.into_iter().map(|key| ConsistentSnapshotRow { key, content: None, writer: None }).collect();
-                ConsistentSnapshotReply::Page(ConsistentSnapshotPage { rows, next, end: Bytes::new(), stamp: None })
+                ConsistentSnapshotReply::Page(ConsistentSnapshotPage { rows, next, end: Bytes::new(), ttl_base_unix_ms: None })
             })
         }
         _ => unreachable!("step does not read rows"),
@@ -125,7 +125,7 @@ fn read_step(
 /// Converts a row for a snapshot page, and adds its size to `bytes`. Returns `None` if the key has neither a value nor
 /// a write lock.
 fn snapshot_row(key: &Bytes, row: GuardedRow, time: u64, bytes: &mut usize) -> Option<ConsistentSnapshotRow> {
-    let PinnedValue { content, writer } = row.pinned();
+    let PinnedValue { PointInTimeValue: content, writer } = row.into_point_in_time_value();
     if content.is_none() && writer.is_none() {
         return None;
     }
@@ -141,7 +141,7 @@ fn snapshot_row(key: &Bytes, row: GuardedRow, time: u64, bytes: &mut usize) -> O
 /// A job that reads a page of an export, other than the first.
 pub struct ExportPageJob {
     pub(super) ticket: Ticket,
-    pub(super) held: PinnedViewId,
+    pub(super) view_id: PinnedViewId,
     pub(super) shard: ShardId,
     pub(super) from: Bytes,
     pub(super) bytes_max: u32,
@@ -152,7 +152,7 @@ pub struct ExportPageJob {
 
 pub struct ExportPageResult {
     pub(super) ticket: Ticket,
-    pub(super) held: PinnedViewId,
+    pub(super) pinned_view_id: PinnedViewId,
     pub(super) reply: PanicOr<Result<DataReply, NotOwned>>,
 }
 
@@ -162,8 +162,8 @@ impl ExportPageJob {
     }
 
     pub fn read(self) -> ExportPageResult {
-        let ExportPageJob { ticket, held, shard, from, bytes_max, time, view } = self;
+        let ExportPageJob { ticket, view_id: held, shard, from, bytes_max, time, view } = self;
         let reply = catch_panic(|| read_export_page(&ShardView::new(&view, shard), &from, bytes_max, held, time));
-        ExportPageResult { ticket, held, reply }
+        ExportPageResult { ticket, pinned_view_id: held, reply }
     }
 }

@@ -99,14 +99,14 @@ impl Polls {
                     unknown.push(SpanUpdate {
                         span,
                         range,
-                        outcome: PollOutcome::Elsewhere(sources.replicas.route(shard, cx.id).map(Box::new)),
+                        outcome: PollOutcome::NotServedHere(sources.replicas.route(shard, cx.id).map(Box::new)),
                     });
                     continue;
                 };
                 if machine.is_frozen() && requested.revision >= machine.revision() {
                     // The shard is frozen for a merge, so further changes happen in its left neighbour. Omit the route,
                     // which would send the watcher's next request to this frozen shard again.
-                    unknown.push(SpanUpdate { span, range, outcome: PollOutcome::Elsewhere(None) });
+                    unknown.push(SpanUpdate { span, range, outcome: PollOutcome::NotServedHere(None) });
                     continue;
                 }
                 let epoch_version = machine.shard().epoch.version;
@@ -126,7 +126,7 @@ impl Polls {
                     }
                 }
             }
-            let elsewhere = |range| SpanUpdate { span, range, outcome: PollOutcome::Elsewhere(None) };
+            let elsewhere = |range| SpanUpdate { span, range, outcome: PollOutcome::NotServedHere(None) };
             unknown.extend(requested.range.subtract(known).into_iter().map(elsewhere));
             if parts.len() + unknown.len() > SPAN_PARTS_MAX.max(sources.replicas.durable_count() + Poll::SPANS_MAX) {
                 return reply(Err("the watched key ranges cover too many shards".into()));
@@ -156,7 +156,7 @@ impl Polls {
     }
 
     /// Responds to the waiting watch requests whose keys have changed.
-    pub fn work(&mut self, sources: &PollSources, out: &mut StoreReady) {
+    pub fn respond_to_changed_polls(&mut self, sources: &PollSources, out: &mut StoreReady) {
         while let Some(shard) = self.dirty_shards.pop_first() {
             for ticket in self.tickets_for(shard).collect::<Vec<_>>() {
                 let mut poll = self.by_ticket.remove(&ticket).expect("indexed poll exists");
@@ -207,12 +207,12 @@ pub struct PollSources<'a> {
     replicas: &'a Replicas,
 
     /// An arbitrary, changing number that selects which shard of a watch request is served first, so that none starves.
-    rotation: u64,
+    round_robin_offset: u64,
 }
 
 impl<'a> PollSources<'a> {
     pub fn new(replicas: &'a Replicas, rotation: u64) -> Self {
-        PollSources { replicas, rotation }
+        PollSources { replicas, round_robin_offset: rotation }
     }
 
     /// Returns the state machine and change history of `shard`, if this replica may serve watch requests.
@@ -255,7 +255,7 @@ impl<'a> PollSources<'a> {
         PendingPoll { mut parts, bytes_max, allows_followers, .. }: PendingPoll,
     ) -> Vec<SpanUpdate> {
         // Rotate which part goes first, so that a busy shard cannot use up the byte budget of the others.
-        let first = self.rotation as usize % parts.len().max(1);
+        let first = self.round_robin_offset as usize % parts.len().max(1);
         parts.rotate_left(first);
         let mut polled = Vec::new();
         let mut bytes = 0;

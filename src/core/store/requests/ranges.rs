@@ -27,7 +27,7 @@ enum DeletablePrefix {
     /// This prefix of the range can be deleted, as far as it lies within the shard.
     Range(KeyRange),
     /// No key can be deleted, since the first key of the range is locked.
-    Locked,
+    FirstKeyLocked,
     /// No key can be deleted until the leader knows the locks that were taken under earlier leaders.
     LocksUnknown,
 }
@@ -37,7 +37,7 @@ impl Store {
     /// That is the case if this store leads `shard`, and `key` is the shard's start key and is not pinned yet.
     pub(super) fn can_pin_boundary(&self, shard: ShardId, key: &[u8]) -> bool {
         let machine = self.replicas.machine_if_leader(shard);
-        machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_pinned())
+        machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_start_key_pinned())
     }
 
     /// Proposes a command that affects a whole key range: `DeleteRange`, `Absorb` (a merge), `RaiseGeneration` or
@@ -54,7 +54,7 @@ impl Store {
             }
             Some(RangeOp::Delete(range)) => match self.deletable_prefix(shard, range) {
                 DeletablePrefix::Range(range) => Command::DeleteRange { epoch_version, range },
-                DeletablePrefix::Locked => {
+                DeletablePrefix::FirstKeyLocked => {
                     self.cx.out.reply(ticket, RangeReply::Locked(range.start.clone().into()).into());
                     return Ok(());
                 }
@@ -63,14 +63,14 @@ impl Store {
             Some(&RangeOp::RaiseGeneration { generation, .. }) => {
                 Command::RaiseGeneration { epoch_version, generation }
             }
-            Some(RangeOp::List { .. } | RangeOp::Check(_) | RangeOp::Merge(_)) => {
+            Some(RangeOp::List { .. } | RangeOp::CheckUnchanged(_) | RangeOp::Merge(_)) => {
                 unreachable!("List, Check and Merge are not proposed here")
             }
         };
         if let Command::DeleteRange { range, .. } = &command {
             invariant!(self.replicas[shard].locked_keys(range).next().is_none(), "{shard}: a deletion covers a lock");
         }
-        let token = self.cx.tokens.issue();
+        let token = self.cx.proposal_tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
         self.cx.dirty_shards.insert(shard);
         self.cx.waiting.insert(token, request);
@@ -92,7 +92,7 @@ impl Store {
         let end = locked.into_iter().chain(first_unscanned).filter(|key| range.contains(key)).min();
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");
         match end {
-            Some(end) if *end == *range.start => DeletablePrefix::Locked,
+            Some(end) if *end == *range.start => DeletablePrefix::FirstKeyLocked,
             _ => {
                 DeletablePrefix::Range(KeyRange { start: range.start.clone(), end: end.unwrap_or(&range.end).to_vec() })
             }
@@ -103,20 +103,20 @@ impl Store {
     /// deletion or such a batch.
     pub(in crate::store) fn continue_tombstone_sweeps(&mut self) {
         if !self.jobs.copy_pacer.is_paused() && std::mem::take(&mut self.jobs.is_tombstone_sweep_due) {
-            self.sweep();
+            self.sweep_range_tombstones();
         }
     }
 
     /// Proposes to delete a batch of rows in shards with range tombstones, unless background I/O or writes are paused,
     /// or the disk is full.
-    pub(in crate::store) fn sweep(&mut self) {
+    pub(in crate::store) fn sweep_range_tombstones(&mut self) {
         if self.jobs.copy_pacer.is_paused()
             || self.jobs.consistent_snapshots.is_paused()
             || self.has_no_space_for_entries()
         {
             return;
         }
-        let sweeping: Vec<_> = self.cx.tokens.pending(Proposer::Sweep).collect();
+        let sweeping: Vec<_> = self.cx.proposal_tokens.shards_awaiting_outcome(Proposer::TombstoneSweep).collect();
         let is_due = |shard: &ShardId| {
             self.replicas.machine_if_leader(*shard).is_some_and(KvMachine::has_deleted_ranges)
                 && !sweeping.contains(shard)
@@ -129,7 +129,7 @@ impl Store {
             .filter(is_due)
             .take(CONCURRENT_SWEEPS_MAX.get() - sweeping.len());
         for shard in due.collect::<Vec<_>>() {
-            self.propose(shard, &Command::SweepTombstones, Proposer::Sweep);
+            self.propose(shard, &Command::SweepTombstones, Proposer::TombstoneSweep);
         }
     }
 }
@@ -139,7 +139,7 @@ pub(super) fn deletion_response(op: &Op, end: Bytes, is_at_boundary: bool) -> Ra
     let is_all = matches!(op, Op::Range(op) if matches!(&**op, RangeOp::Delete(range) if *range.end == *end));
     match (is_all, is_at_boundary) {
         (true, _) => RangeReply::Done,
-        (false, true) => RangeReply::Next(end),
+        (false, true) => RangeReply::ContinueAt(end),
         (false, false) => RangeReply::Locked(end),
     }
 }

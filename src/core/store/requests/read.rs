@@ -12,7 +12,7 @@ use crate::{
     store::lifecycle::replica::Replica,
     threshold::{Threshold, threshold},
     wire::{
-        DataReply, Exported, Found, ObservedKey, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read, ReadDetail,
+        DataReply, ExportedPage, FoundValue, ObservedKey, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read, ReadDetail,
         Span, TxnId, TxnOp, TxnReply,
     },
 };
@@ -30,7 +30,7 @@ pub struct ReadTimes {
     pub expiry_cutoff: u64,
     /// An export may pin a view only if the last timestamp applied from the shard's log is at least this. An older view
     /// could show keys that have expired.
-    pub logged_time_min: u64,
+    pub export_shard_time_min: u64,
 }
 
 /// The context that a read needs in addition to its view.
@@ -40,7 +40,7 @@ pub struct ReadContext<'a> {
     pub export_view: PinnedViewId,
     pub times: ReadTimes,
     /// The transaction whose lock the read has already waited for, if any.
-    pub waited_for: Option<TxnId>,
+    pub waited_for_txn: Option<TxnId>,
 }
 
 /// Returns the row and byte limits of a page: the requested ones, with the bytes capped at [`SCAN_BYTES_MAX`].
@@ -50,8 +50,8 @@ pub(super) fn page_limits(rows_max: u32, bytes_max: u32) -> (usize, usize) {
 
 /// Reads the rows of `op`, if the shard owns them in this view.
 pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<DataReply, ReadBlocker>, EngineError> {
-    let ReadContext { export_view, times, waited_for, .. } = *reader;
-    let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for };
+    let ReadContext { export_view, times, waited_for_txn: waited_for, .. } = *reader;
+    let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn: waited_for };
     Ok(match op {
         Op::Read(read) => return read_key(shard, read, reader),
         Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable } => shard::scan(
@@ -64,7 +64,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             *is_verifiable,
         )?
         .map(DataReply::Done),
-        Op::Export { .. } if shard.time()? < times.logged_time_min => Err(ReadBlocker::Expired(Vec::new())),
+        Op::Export { .. } if shard.time()? < times.export_shard_time_min => Err(ReadBlocker::Expired(Vec::new())),
         Op::Export { from, bytes_max, wants_ttls, .. } => {
             let page =
                 read_export_page(shard, from, *bytes_max, export_view, wants_ttls.then_some(times.now.unwrap_or(0)))?;
@@ -81,13 +81,13 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             let has_ttl =
                 |observed: &ObservedKey| observed.found.as_ref().is_some_and(|found| found.millis_left.is_some());
             match shard::read_for_txn(shard, keys, newest, (time, times.expiry_cutoff))? {
-                Ok(observed) if times.now.is_none() && observed.iter().any(has_ttl) => Err(ReadBlocker::NoLeaderTime),
+                Ok(observed) if times.now.is_none() && observed.iter().any(has_ttl) => Err(ReadBlocker::LeaderClockUnknown),
                 observed => observed.map(|observed| TxnReply::Observed(observed).into()),
             }
         }
-        Op::Range(op) if let RangeOp::Check(span) = &**op => {
+        Op::Range(op) if let RangeOp::CheckUnchanged(span) = &**op => {
             let checked = shard::is_span_unchanged(shard, span, || has_no_changes(span, reader.replica))?;
-            checked.map(|is_unchanged| RangeReply::Checked { is_unchanged }.into())
+            checked.map(|is_unchanged| RangeReply::ChangeCheckResult { is_unchanged }.into())
         }
         Op::Range(op) => {
             let RangeOp::List { range, rows_max, bytes_max } = &**op else {
@@ -117,12 +117,12 @@ fn read_key(
 ) -> Result<Result<DataReply, ReadBlocker>, EngineError> {
     let Ok(row) = shard.row(&read.key)? else { return Ok(Err(ReadBlocker::NotOwned)) };
     let times = reader.times;
-    let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for: reader.waited_for };
+    let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn: reader.waited_for_txn };
     planted!(FollowerReadsPastLock if reader.replica.group().is_some_and(|group| !group.is_leader()), let since = {
-        LinearizableReadBounds { waited_for: row.lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..since }
+        LinearizableReadBounds { waited_for_txn: row.lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..since }
     });
     let found = match row.current(since) {
-        CurrentValue::Free(found) | CurrentValue::BeforeLock(found) => found,
+        CurrentValue::NotLocked(found) | CurrentValue::ValueBeforeLock(found) => found,
         CurrentValue::Locked(owner) => {
             return Ok(Err(ReadBlocker::Locked(Box::new(BlockingLock(read.key.clone(), owner)))));
         }
@@ -133,14 +133,14 @@ fn read_key(
     let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.detail == ReadDetail::Ttl);
     let millis_left = match (expiry, times.now) {
         (None, _) => None,
-        (Some(_), None) => return Ok(Err(ReadBlocker::NoLeaderTime)),
+        (Some(_), None) => return Ok(Err(ReadBlocker::LeaderClockUnknown)),
         // Use the later time: a follower may have applied the write that set this TTL after the leader's time was
         // sampled.
         (Some(expiry), Some(now)) => Some(expiry.saturating_sub(now.max(shard.time()?)).max(1)),
     };
     let found = found.map(|VersionedValue { version, value, .. }| {
         let version = if read.detail >= ReadDetail::Version { version } else { 0 };
-        Found { value, version, millis_left }
+        FoundValue { value, version, millis_left }
     });
     Ok(Ok(DataReply::Done(OpResult::Found(found, read.detail))))
 }
@@ -157,9 +157,9 @@ pub fn read_export_page(
     let mut ttls = Vec::new();
     let on_expiry = |row, expiry: u64| ttls.extend(time.map(|time| (row, expiry.saturating_sub(time).max(1))));
     let page = shard::export(shard, from, SCAN_BYTES_MAX.get().min(bytes_max as usize), on_expiry)?;
-    Ok(page.map(|Page { rows, next, end }| {
+    Ok(page.map(|Page { rows, next, shard_end_key: end }| {
         let next = next.filter(|next| *next != end).map(|next| (next, held));
-        DataReply::Done(OpResult::Exported(Exported { rows, end, next, ttls: time.map(|_| ttls), stamp: None }))
+        DataReply::Done(OpResult::Exported(ExportedPage { rows, end, next, ttls: time.map(|_| ttls), ttl_base_unix_millis: None }))
     }))
 }
 
@@ -169,8 +169,8 @@ pub fn response_bytes(reply: &DataReply) -> u64 {
         DataReply::Done(OpResult::Found(Some(found), _)) => found.value.len() as u64,
         DataReply::Done(
             OpResult::Rows { rows, .. }
-            | OpResult::Range(RangeReply::Part { rows, .. })
-            | OpResult::Exported(Exported { rows, .. }),
+            | OpResult::Range(RangeReply::ScanPageWithRevision { rows, .. })
+            | OpResult::Exported(ExportedPage { rows, .. }),
         ) => rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum(),
         DataReply::Done(OpResult::Txn(TxnReply::Observed(observed))) => {
             observed.iter().filter_map(|observed| Some(observed.found.as_ref()?.value.len() as u64)).sum()

@@ -39,15 +39,15 @@ impl DetachedScan {
         };
         let limits = page_limits(*rows_max, *bytes_max);
         let rows = ShardView::new(&self.view, self.request.shard);
-        let since = LinearizableReadBounds { expiry_cutoff: self.expiry_cutoff, waited_for: None };
+        let since = LinearizableReadBounds { expiry_cutoff: self.expiry_cutoff, waited_for_txn: None };
         match catch_panic(|| {
             blocking_mode
                 .run(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time), *is_verifiable))
         }) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
-            Ok(Err(EngineError::NotCached(_))) => ScanResult::Cold,
+            Ok(Err(EngineError::NotCached(_))) => ScanResult::NotCached,
             // The store will hit the same lock, expired key or error on its own scan, and can handle it.
-            _ => ScanResult::NeedsStore,
+            _ => ScanResult::NeedsStoreLoop,
         }
     }
 
@@ -63,9 +63,9 @@ pub enum ScanResult {
     /// The page was read.
     Page(OpResult),
     /// The scan needs rows that are not cached, and was not allowed to block.
-    Cold,
+    NotCached,
     /// The scan needs the store, and must be sent back as [`Input::Rescan`](crate::store::Input::Rescan).
-    NeedsStore,
+    NeedsStoreLoop,
 }
 
 impl Store {
@@ -80,7 +80,7 @@ impl Store {
         let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= DETACH_ROWS_MIN.get());
         let request =
             self.cx.waiting.get(token).filter(|request| {
-                is_long(&request.op) && matches!(request.wait_state, WaitState::New | WaitState::Local)
+                is_long(&request.op) && matches!(request.wait_state, WaitState::New | WaitState::LocalRead)
             });
         let Some(shard) = request.map(|request| request.shard).filter(|_| self.jobs.readers.is_enabled()) else {
             return Ok(None);

@@ -32,7 +32,7 @@ const RELEASE_BYTES_MAX: Threshold<usize> = threshold!("throttle-release-bytes",
 /// The bytes of throttled raft appends released in one ready cycle are limited to [`RELEASE_BYTES_MAX`] divided by
 /// this. The limit is lower because appends are not bounded by the clients' requests in flight, and because their data
 /// is written a second time when the entries are applied.
-const APPEND_RELEASE_DIVISOR: usize = 8;
+const THROTTLED_APPEND_BYTES_DIVISOR: usize = 8;
 
 /// The writes and raft appends that are delayed until the engine's flush catches up.
 #[derive(Default)]
@@ -103,18 +103,18 @@ impl Store {
         must_wait
     }
 
-    fn release_follower_work(&mut self, now: Instant) {
+    fn resume_throttled_follower_work(&mut self, now: Instant) {
         while let Some(shard) = self.disk.throttle.delayed_prefetches.pop_first() {
             self.retry_entries(shard, PrefetchOutcome::NotStarted);
         }
         let mut bytes = 0;
-        while bytes <= RELEASE_BYTES_MAX.get() / APPEND_RELEASE_DIVISOR
+        while bytes <= RELEASE_BYTES_MAX.get() / THROTTLED_APPEND_BYTES_DIVISOR
             && let Some(append) = self.disk.throttle.appends.pop_front()
         {
             self.cx.now = now;
             self.disk.throttle.append_bytes -= bytes_of(&append);
             bytes += bytes_of(&append);
-            self.step_throttled(append);
+            self.step_throttled_append(append);
         }
     }
 
@@ -132,7 +132,7 @@ impl Store {
         self.disk.throttle.lag = lag;
         planted!(SkipWriteThrottling, self.disk.throttle.lag = FlushLag::None);
         if self.disk.throttle.lag < FlushLag::Overdue {
-            self.release_follower_work(now);
+            self.resume_throttled_follower_work(now);
         }
         let is_throttling = lag >= FlushLag::Late;
         let is_due = |write: &PendingDataRequest| {
@@ -189,7 +189,7 @@ mod tests {
             found: None,
             expires_at_ms: None,
             revision: 1,
-            last_removal: 0,
+            last_removal_revision: 0,
             is_in_doubt: false,
             unix_time: None,
         };

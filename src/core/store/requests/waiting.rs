@@ -37,7 +37,7 @@ pub enum WaitState {
     Rescan,
     /// A local read, which needs no read index and has not waited. If it finds a lock, it continues as an ordinary
     /// read.
-    Local,
+    LocalRead,
 }
 
 fn write_bytes(op: &Op) -> usize {
@@ -52,25 +52,25 @@ pub struct PendingDataRequests {
     bytes: usize,
     /// The number of requests that wait outside raft, in the queues for a lock, a consistent snapshot or a flush.
     /// `bytes` includes them.
-    parked: usize,
+    waiting_outside_raft: usize,
     /// The time on the leader's TTL clock that arrived with the read index of each follower read, by token.
     leader_times: BTreeMap<u64, u64>,
     /// The number of prefetches started for each read, by token.
-    prefetch_counts: BTreeMap<u64, u8>,
+    prefetch_counts_by_token: BTreeMap<u64, u8>,
 }
 
 impl PendingDataRequests {
     pub fn len(&self) -> usize {
-        self.by_token.len() + self.parked
+        self.by_token.len() + self.waiting_outside_raft
     }
 
     /// Counts a request that waits outside raft, such as for a lock, towards the load limits, until [`Self::unpark`].
     pub fn park(&mut self, request: &PendingDataRequest) {
-        (self.parked, self.bytes) = (self.parked + 1, self.bytes + write_bytes(&request.op));
+        (self.waiting_outside_raft, self.bytes) = (self.waiting_outside_raft + 1, self.bytes + write_bytes(&request.op));
     }
 
     pub fn unpark(&mut self, request: &PendingDataRequest) {
-        (self.parked, self.bytes) = (self.parked - 1, self.bytes - write_bytes(&request.op));
+        (self.waiting_outside_raft, self.bytes) = (self.waiting_outside_raft - 1, self.bytes - write_bytes(&request.op));
     }
 
     /// Returns the total size of the pending writes in bytes.
@@ -100,12 +100,12 @@ impl PendingDataRequests {
     }
 
     /// Asserts that the counters match the tracked requests, and the `parked` requests, which wait outside raft.
-    pub fn check(&self, parked: Vec<&PendingDataRequest>) {
+    pub fn check_invariants(&self, parked: Vec<&PendingDataRequest>) {
         invariant!(
-            parked.len() == self.parked,
+            parked.len() == self.waiting_outside_raft,
             "{} requests are parked, but the counter says {}",
             parked.len(),
-            self.parked
+            self.waiting_outside_raft
         );
         let bytes: usize = self.in_raft_groups().chain(parked).map(|request| write_bytes(&request.op)).sum();
         invariant!(bytes == self.bytes, "{bytes} bytes of writes are pending, but the counter says {}", self.bytes);
@@ -117,7 +117,7 @@ impl PendingDataRequests {
             self.by_shard
         );
         invariant!(
-            self.leader_times.keys().chain(self.prefetch_counts.keys()).all(|token| self.by_token.contains_key(token)),
+            self.leader_times.keys().chain(self.prefetch_counts_by_token.keys()).all(|token| self.by_token.contains_key(token)),
             "leader time or prefetch count outlived its read"
         );
     }
@@ -137,12 +137,12 @@ impl PendingDataRequests {
     }
 
     pub fn record_prefetch(&mut self, token: u64) {
-        *self.prefetch_counts.entry(token).or_default() += 1;
+        *self.prefetch_counts_by_token.entry(token).or_default() += 1;
     }
 
     #[inline]
-    pub fn prefetches(&self, token: u64) -> u8 {
-        self.prefetch_counts.get(&token).copied().unwrap_or(0)
+    pub fn prefetch_count(&self, token: u64) -> u8 {
+        self.prefetch_counts_by_token.get(&token).copied().unwrap_or(0)
     }
 
     pub fn insert(&mut self, token: u64, waiting: PendingDataRequest) {
@@ -157,8 +157,8 @@ impl PendingDataRequests {
         if !self.leader_times.is_empty() {
             self.leader_times.remove(&token);
         }
-        if !self.prefetch_counts.is_empty() {
-            self.prefetch_counts.remove(&token);
+        if !self.prefetch_counts_by_token.is_empty() {
+            self.prefetch_counts_by_token.remove(&token);
         }
         self.bytes -= write_bytes(&waiting.op);
         let count = self.by_shard.get_mut(&waiting.shard).expect("shard has a request count");

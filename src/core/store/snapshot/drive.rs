@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    install::{is_intact, ranges_to_clear, skips_split},
+    install::{is_intact, ranges_to_clear, replica_missed_split},
     receive::{IncomingSnapshot, SnapshotRejected, ack, respond},
     send::AckOutcome,
 };
@@ -18,7 +18,7 @@ use crate::{
         budget::Budget,
         copying::SyncMode,
         keyspace::{garbage::Garbage, orphaned_ranges::OrphanedRange},
-        lifecycle::replica::{Installing, StateKind},
+        lifecycle::replica::{SnapshotInstallRecord, StateKind},
         panic_guard::catch_replica_fault,
         readers::job::BackgroundWork,
     },
@@ -38,7 +38,7 @@ impl Store {
     pub(in crate::store) fn on_chunk_ack(&mut self, ack: SnapshotAck) {
         let shard = ack.shard;
         let replica = ack.replica.replica;
-        match self.jobs.outgoing_snapshots.acknowledge(&ack, &mut self.peers.windows) {
+        match self.jobs.outgoing_snapshots.acknowledge(&ack, &mut self.peers.send_windows) {
             Some(AckOutcome::ChunksAcked) => _ = self.with_group(shard, |group| group.on_snapshot_progress(replica)),
             Some(AckOutcome::Finished { has_arrived }) => self.end_snapshot((shard, replica), has_arrived),
             None => {}
@@ -61,7 +61,7 @@ impl Store {
     /// Handles a snapshot chunk for a replica that exists on this store.
     fn receive_chunk(&mut self, chunk: SnapshotChunk) {
         let shard = chunk.head.shard;
-        if let Some(Installing { header, id, .. }) = self.replicas.installing_mut(shard) {
+        if let Some(SnapshotInstallRecord { header, id, .. }) = self.replicas.installing_mut(shard) {
             // Report progress. Without a response, the sender would start a newer snapshot, which would take just as
             // long to install.
             if (*id, header.from) == (chunk.id, chunk.head.from) {
@@ -116,7 +116,7 @@ impl Store {
         for row in view.scan(Table::Install, &[], &[])? {
             let (key, row) = row?;
             let shard = shard_of(&key)?;
-            let read = decode(&row).ok().filter(|installing: &Installing| installing.header.shard == shard);
+            let read = decode(&row).ok().filter(|installing: &SnapshotInstallRecord| installing.header.shard == shard);
             let Some(mut installing) = read else {
                 // Without the installation record, there is no way to tell which of the replica's rows were already
                 // deleted.
@@ -127,7 +127,7 @@ impl Store {
             installing.header.range.iter().for_each(|range| self.cx.keys.reserve(shard, range.clone()));
             if self.replicas.group(shard).is_some() {
                 let ranges = ranges_to_clear(&installing.header, &self.replicas, &self.cx.keys.garbage);
-                installing.to_clear = if installing.is_cleared { Vec::new() } else { ranges };
+                installing.to_clear = if installing.has_deleted_old_rows { Vec::new() } else { ranges };
                 probe!(Snapshots, "a start goes on with an interrupted installation");
                 self.begin_install(shard, installing);
             } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
@@ -153,10 +153,10 @@ impl Store {
             return Ok(false);
         }
         self.cx.keys.drop_orphaned_ranges(&range, None, batch);
-        if skips_split(&incoming.header, &self.replicas) {
+        if replica_missed_split(&incoming.header, &self.replicas) {
             self.keep_split_off_rows(shard, &range, batch);
         }
-        let IncomingSnapshot { header, id, stage_id, is_in_place, .. } = incoming;
+        let IncomingSnapshot { header, id, stage_id, bypasses_staging: is_in_place, .. } = incoming;
         let to_clear = if is_in_place {
             // From here on, the installation record protects the rows. Nothing was staged, so nothing has to be moved.
             Garbage::mark_snapshot_finished(shard, batch);
@@ -164,7 +164,7 @@ impl Store {
         } else {
             ranges_to_clear(&header, &self.replicas, &self.cx.keys.garbage)
         };
-        let installing = Installing { header, id, stage_id, is_cleared: is_in_place, to_clear, next_key: None };
+        let installing = SnapshotInstallRecord { header, id, stage_id, has_deleted_old_rows: is_in_place, to_clear, next_key: None };
         installing.write(batch);
         let replica = installing.header.to.replica;
         let index = Group::<KvMachine>::snapshot_index(&installing.header);
@@ -196,7 +196,7 @@ impl Store {
     pub(in crate::store) fn advance_installations(
         &mut self,
         batch: &mut Batch,
-    ) -> Result<Vec<Installing>, EngineError> {
+    ) -> Result<Vec<SnapshotInstallRecord>, EngineError> {
         let mut budget = Budget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         let mut in_place = Vec::new();
         let mut failed = Vec::new();
@@ -207,7 +207,7 @@ impl Store {
             let installing = self.replicas.installing_mut(shard).expect("it is listed as installing");
             let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
             let work = || catch_replica_fault(|| installing.advance(batch, &mut budget));
-            match self.jobs.readers.try_background_work(BackgroundWork::Installations, rows, work)? {
+            match self.jobs.readers.try_background_work(BackgroundWork::SnapshotInstallations, rows, work)? {
                 Some(Ok(true)) => in_place.push(shard),
                 Some(Ok(false)) | None => {}
                 Some(Err(fault)) => failed.push((shard, fault.0)),
@@ -229,8 +229,8 @@ impl Store {
     ///
     /// A replica that was quarantined while raft processed the snapshot has the new rows but its old metadata. Its
     /// record in `Table::Install` is kept, so that the installation resumes when the replica is reopened.
-    pub(in crate::store) fn acknowledge_installed(&mut self, installed: Vec<Installing>, batch: &mut Batch) {
-        for Installing { header, id, stage_id, .. } in installed {
+    pub(in crate::store) fn acknowledge_installed(&mut self, installed: Vec<SnapshotInstallRecord>, batch: &mut Batch) {
+        for SnapshotInstallRecord { header, id, stage_id, .. } in installed {
             if let Some(quarantined) = self.replicas.quarantined_mut(header.shard) {
                 quarantined.stage_id = Some(stage_id);
                 continue;

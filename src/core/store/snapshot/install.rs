@@ -23,14 +23,14 @@ use crate::{
     store::{
         budget::{Budget, delete_within_budget, read_within_budget},
         keyspace::garbage::Garbage,
-        lifecycle::replica::{Installing, Replicas},
+        lifecycle::replica::{SnapshotInstallRecord, Replicas},
         panic_guard::catch_replica_fault,
     },
     types::{KeyRange, Shard},
     wire::{RaftMessage, encode},
 };
 
-impl Installing {
+impl SnapshotInstallRecord {
     /// Returns the key range of the snapshot.
     pub fn range(&self) -> Option<&KeyRange> {
         self.header.range.as_ref()
@@ -52,9 +52,9 @@ impl Installing {
         if !self.to_clear.is_empty() {
             return Ok(false);
         }
-        planted!(ClearSnapshotRowsTwice, self.is_cleared = true);
-        if !self.is_cleared {
-            self.is_cleared = true;
+        planted!(ClearSnapshotRowsTwice, self.has_deleted_old_rows = true);
+        if !self.has_deleted_old_rows {
+            self.has_deleted_old_rows = true;
             self.write(batch);
         }
         self.move_staged_rows(batch, budget)
@@ -62,7 +62,7 @@ impl Installing {
 
     /// Moves staged rows into the data table, as many as `budget` allows. Returns true once none are left.
     fn move_staged_rows(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
-        assert!(self.is_cleared, "moving snapshot rows before the old rows are deleted");
+        assert!(self.has_deleted_old_rows, "moving snapshot rows before the old rows are deleted");
         let first = stage_key(self.stage_id, &[]);
         let end = stage_key(self.stage_id + 1, &[]);
         let range = self.header.range.as_ref().expect("snapshot header has a range");
@@ -85,7 +85,7 @@ impl Installing {
 }
 
 /// Returns whether the replica's range extends beyond the snapshot's, because the replica never applied a split.
-pub fn skips_split(header: &RaftMessage, replicas: &Replicas) -> bool {
+pub fn replica_missed_split(header: &RaftMessage, replicas: &Replicas) -> bool {
     header.range.as_ref().zip(replicas.descriptor(header.shard)).is_some_and(|(new, old)| !new.covers(&old.range))
 }
 

@@ -51,7 +51,7 @@ pub struct IncomingSnapshot {
     /// The id under which the snapshot's rows are stored in the staging table.
     pub stage_id: u64,
     /// Whether the rows are written directly to [`Table::Data`] instead of being staged. Decided at the first chunk.
-    pub is_in_place: bool,
+    pub bypasses_staging: bool,
     next_chunk: u32,
     /// Received chunks that are not written yet, by chunk number, from `next_chunk` on.
     buffered: BTreeMap<u32, SnapshotChunk>,
@@ -219,7 +219,7 @@ impl IncomingSnapshots {
             id: chunk.id,
             term: term(&chunk.head),
             stage_id: self.last_stage_id,
-            is_in_place: false,
+            bypasses_staging: false,
             next_chunk: 0,
             buffered: BTreeMap::from([(0, chunk)]),
             stats: ShardStats::default(),
@@ -245,7 +245,7 @@ impl IncomingSnapshots {
     /// already be removed from `by_shard`.
     pub fn clean_up_aborted(&mut self, incoming: &IncomingSnapshot, keys: &mut KeySpace) {
         let shard = incoming.header.shard;
-        match incoming.header.range.clone().filter(|_| incoming.is_in_place) {
+        match incoming.header.range.clone().filter(|_| incoming.bypasses_staging) {
             Some(range) => {
                 probe!(Snapshots, "a snapshot is given up after it has written rows in place");
                 keys.garbage.add_aborted_snapshot(shard, range);
@@ -347,14 +347,14 @@ fn stage(
     let is_empty =
         || Ok::<_, EngineError>(batch.scan_previews(Table::Data, &range.start, &range.end)?.next().is_none());
     if chunk.number == 0 && !has_data && BlockingMode::Blocking.run(is_empty)? {
-        incoming.is_in_place = true;
+        incoming.bypasses_staging = true;
         Garbage::mark_snapshot_unfinished(shard, range, batch);
     }
-    assert!(!incoming.is_in_place || !has_data, "{shard}: a snapshot writes over the rows of a replica");
+    assert!(!incoming.bypasses_staging || !has_data, "{shard}: a snapshot writes over the rows of a replica");
     for (key, value) in chunk.rows()? {
         incoming.stats = incoming.stats.plus(ShardStats::from_row(&key, &value));
         budget.charge_row(key.len() + value.len());
-        if !incoming.is_in_place {
+        if !incoming.bypasses_staging {
             batch.put(Table::Stage, stage_key(incoming.stage_id, &key), value);
         } else if range.contains(&key) {
             batch.put(Table::Data, key, value);
@@ -397,7 +397,7 @@ mod tests {
             id: ID,
             term: 5,
             stage_id: 1,
-            is_in_place: false,
+            bypasses_staging: false,
             next_chunk: 10,
             buffered,
             stats,

@@ -58,7 +58,7 @@ struct OutgoingSnapshot {
     /// The number of chunks that the receiver has acknowledged.
     acked_chunks: u32,
     /// The number of the next chunk to send.
-    next: u32,
+    next_chunk_number: u32,
     /// The total number of chunks, known once the last one has been read.
     chunk_count: Option<u32>,
     /// Whether the receiver has acknowledged nothing new since the last resend.
@@ -79,17 +79,17 @@ enum ChunkReadState {
 
 impl OutgoingSnapshot {
     fn chunks_in_flight(&self) -> u32 {
-        self.next - self.acked_chunks
+        self.next_chunk_number - self.acked_chunks
     }
 
     fn bytes_in_flight(&self) -> u64 {
-        self.chunk_sizes.range(self.acked_chunks..self.next).map(|(_, (_, bytes))| bytes).sum()
+        self.chunk_sizes.range(self.acked_chunks..self.next_chunk_number).map(|(_, (_, bytes))| bytes).sum()
     }
 
     /// Returns the size limit for the next chunk, at most `maximum` bytes. A resent chunk reuses its original limit.
     fn chunk_bytes(&self, maximum: u64) -> u64 {
         self.chunk_sizes
-            .get(&self.next)
+            .get(&self.next_chunk_number)
             .map_or(maximum.min(self.window.div_ceil(CHUNKS_PER_WINDOW)), |(limit, _)| *limit)
     }
 
@@ -102,11 +102,11 @@ impl OutgoingSnapshot {
     }
 
     fn has_next(&self) -> bool {
-        self.chunk_count.is_none_or(|total| self.next < total)
+        self.chunk_count.is_none_or(|total| self.next_chunk_number < total)
     }
 
     fn is_next_read(&self) -> bool {
-        matches!(&self.read_ahead, ChunkReadState::Read(chunk) if chunk.message.number == self.next)
+        matches!(&self.read_ahead, ChunkReadState::Read(chunk) if chunk.message.number == self.next_chunk_number)
     }
 
     /// Returns whether the next chunk still has to be read, and no read or repair is pending.
@@ -121,10 +121,10 @@ impl OutgoingSnapshot {
     fn resend(&mut self) {
         self.is_stalled = true;
         self.view.mark_used();
-        self.next = self.acked_chunks;
-        if Some(self.next) == self.chunk_count {
+        self.next_chunk_number = self.acked_chunks;
+        if Some(self.next_chunk_number) == self.chunk_count {
             probe!(Snapshots, "the last chunk of a snapshot is sent again");
-            self.next -= 1;
+            self.next_chunk_number -= 1;
             self.acked_chunks -= 1;
         }
     }
@@ -145,7 +145,7 @@ impl OutgoingSnapshot {
         (self.acked_chunks, self.is_stalled) = (number, false);
         self.view.mark_used();
         // Skip ahead if chunks sent before a rewind have arrived after all.
-        self.next = self.next.max(number);
+        self.next_chunk_number = self.next_chunk_number.max(number);
         bytes
     }
 
@@ -154,9 +154,9 @@ impl OutgoingSnapshot {
         self.read_ahead = ChunkReadState::Reading;
         ChunkJob {
             id: self.id,
-            number: self.next,
+            number: self.next_chunk_number,
             header: self.header.clone(),
-            range: KeyRange { start: self.chunk_starts[&self.next].clone(), end: self.end_key.clone() },
+            range: KeyRange { start: self.chunk_starts[&self.next_chunk_number].clone(), end: self.end_key.clone() },
             bytes_max: self.chunk_bytes(bytes_max),
             view: self.view.get().clone(),
         }
@@ -169,12 +169,12 @@ impl OutgoingSnapshot {
         else {
             unreachable!("next chunk has not been read")
         };
-        let before = self.chunk_sizes.insert(self.next, (bytes_max, message.bytes()));
+        let before = self.chunk_sizes.insert(self.next_chunk_number, (bytes_max, message.bytes()));
         invariant!(before.is_none_or(|(_, bytes)| bytes == message.bytes()), "resent chunk has different rows");
-        self.next += 1;
+        self.next_chunk_number += 1;
         match next_key {
-            Some(start) => drop(self.chunk_starts.insert(self.next, start)),
-            None => self.chunk_count = Some(self.next),
+            Some(start) => drop(self.chunk_starts.insert(self.next_chunk_number, start)),
+            None => self.chunk_count = Some(self.next_chunk_number),
         }
         message
     }
@@ -252,7 +252,7 @@ impl OutgoingSnapshots {
             chunk_sizes: BTreeMap::new(),
             window: SEND_WINDOW_MIN.get(),
             acked_chunks: 0,
-            next: 0,
+            next_chunk_number: 0,
             chunk_count: None,
             is_stalled: false,
             read_ahead: ChunkReadState::Unread,
@@ -263,7 +263,7 @@ impl OutgoingSnapshots {
 
     /// Reads and sends chunks, about one chunk's worth of bytes per ready cycle. Returns the shards that hit a corrupt
     /// row, with the reasons.
-    pub fn work(
+    pub fn read_and_send_chunks(
         &mut self,
         config: &StoreConfig,
         readers: &mut Readers,
@@ -343,7 +343,7 @@ impl OutgoingSnapshots {
         let mut expired = Vec::new();
         let queued: Vec<_> = self.jobs.values().map(|job| self.bytes_in_flight_to(job.header.to.store)).collect();
         for ((to, job), queued) in self.jobs.iter_mut().zip(queued) {
-            assert!(job.acked_chunks <= job.next, "a chunk is acknowledged before it is sent");
+            assert!(job.acked_chunks <= job.next_chunk_number, "a chunk is acknowledged before it is sent");
             if job.view.is_expired() {
                 expired.push(*to);
             }

@@ -26,11 +26,11 @@ use crate::{
 
 /// For this long after the process was stalled, incoming messages may still be stale ones that were queued during the
 /// stall.
-const STALL_BACKLOG_WINDOW: Duration = Duration::from_secs(1);
+const POST_STALL_BACKLOG_WINDOW: Duration = Duration::from_secs(1);
 
 /// A stall of this process. The store's own time excludes stalls, so that peers do not appear to have timed out.
 #[derive(Clone, Copy)]
-pub(super) struct Stall {
+pub(super) struct ProcessStall {
     ended: Instant,
     length: Duration,
 }
@@ -40,7 +40,7 @@ impl Replica {
     /// inherited.
     pub fn open_clock(&mut self, now: Instant) {
         if let Some(time) = self.applied_time() {
-            self.ttl.clock.get_or_insert(ShardClock { since: now, time, has_gap: true });
+            self.ttl.clock.get_or_insert(ShardClock { since: now, time, may_have_missed_time: true });
         }
     }
 
@@ -48,7 +48,7 @@ impl Replica {
     /// leader must first apply all entries of earlier leaders, which may set the clock back, and must add any downtime
     /// that the clock has missed.
     pub fn is_leader_with_valid_clock(&self) -> bool {
-        self.group().is_some_and(Group::has_applied_own_term) && !self.ttl.has_gap()
+        self.group().is_some_and(Group::has_applied_own_term) && !self.ttl.clock_may_have_missed_time()
     }
 
     /// Returns the latest timestamp that this replica has applied, or `None` if no key has ever had a TTL.
@@ -67,16 +67,16 @@ impl Ttls {
         // An entry without an arrival time comes from the replica's own log, or from a later leader, so its timestamp
         // may be old.
         let arrival = group.arrival_time(entry.index, entry.term).filter(|_| !entry.is_snapshot);
-        let is_fresh = |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended + STALL_BACKLOG_WINDOW);
+        let is_fresh = |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended + POST_STALL_BACKLOG_WINDOW);
         let has_gap = !arrival.is_some_and(is_fresh);
-        replica.ttl.clock = Some(ShardClock { since: arrival.unwrap_or(now), time, has_gap });
+        replica.ttl.clock = Some(ShardClock { since: arrival.unwrap_or(now), time, may_have_missed_time: has_gap });
     }
 
     /// Advances all shard clocks by a process stall of `length` that ended at `now`, and that the store's time does not
     /// include.
     pub fn record_stall(&mut self, replicas: &mut Replicas, length: Duration, now: Instant) {
         planted!(TtlsIgnoreProcessPauses, return);
-        self.last_stall = Some(Stall { ended: now, length });
+        self.last_stall = Some(ProcessStall { ended: now, length });
         for Replica { ttl, .. } in replicas.iter_mut() {
             if let Some(clock) = &mut ttl.clock {
                 clock.time += length.as_millis() as u64;
@@ -96,6 +96,6 @@ impl Ttls {
 
     /// Returns the timestamp for a proposal of `replica`. Never zero, which denotes a shard without TTLs.
     pub(super) fn shard_time(&mut self, replica: &mut Replica, cx: &Context) -> u64 {
-        self.expiries(replica, cx).map_or(1, |(expiries, _)| expiries.time)
+        self.expiries(replica, cx).map_or(1, |(expiries, _)| expiries.ttl_clock_millis)
     }
 }

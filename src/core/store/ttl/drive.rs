@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{SCAN_BYTES_PER_CYCLE, entry_bytes, expiry_queue::KEY_OVERHEAD_BYTES};
+use super::{SCAN_BYTES_PER_CYCLE, expire_entry_bytes_max, expiry_queue::KEY_OVERHEAD_BYTES};
 use crate::{
     engine::{EngineError, View},
     raft::{Group, Refused},
@@ -34,16 +34,16 @@ impl Store {
         if !self.replicas[shard].is_leader_with_valid_clock() {
             return Err(Refused::Transferring);
         }
-        self.log_clock(shard, true)?;
+        self.propose_clock_update(shard, true)?;
         Ok(self.jobs.ttls.shard_time(&mut self.replicas[shard], &self.cx))
     }
 
-    fn log_clock(&mut self, shard: ShardId, precedes_timestamp: bool) -> Result<(), Refused> {
+    fn propose_clock_update(&mut self, shard: ShardId, precedes_timestamp: bool) -> Result<(), Refused> {
         if self.cx.cluster_version < ClusterVersion::SAFE_DEFAULTS {
             return Ok(());
         }
-        if let Some(command) = self.jobs.ttls.clock_command(&mut self.replicas[shard], precedes_timestamp, &self.cx) {
-            self.try_propose(shard, &command, Proposer::Clock)?;
+        if let Some(command) = self.jobs.ttls.due_set_clock_command(&mut self.replicas[shard], precedes_timestamp, &self.cx) {
+            self.try_propose(shard, &command, Proposer::ClockUpdate)?;
             self.replicas[shard].ttl.on_clock_proposed();
         }
         Ok(())
@@ -92,7 +92,7 @@ impl Store {
             self.jobs.ttls.close_clock_gap(&mut self.replicas[shard], &self.cx);
             if may_propose && self.replicas[shard].is_leader_with_valid_clock() {
                 // Ignore a rejection, since the next tick retries.
-                let _ = self.log_clock(shard, false);
+                let _ = self.propose_clock_update(shard, false);
             }
             self.remove_expired_of(shard);
         }
@@ -106,7 +106,7 @@ impl Store {
             return;
         }
         for shard in self.jobs.ttls.tick(&mut self.replicas, self.cx.now) {
-            if self.jobs.ttls.may_show_overdue(&self.replicas[shard], self.cx.now)
+            if self.jobs.ttls.may_show_expired_keys(&self.replicas[shard], self.cx.now)
                 && self.replicas[shard].is_leader_with_valid_clock()
                 && !self.is_merging(shard)
             {
@@ -127,7 +127,7 @@ impl Store {
         let Some(plan) = self.jobs.ttls.plan_removal(&mut self.replicas[shard], has_new_follower, &self.cx) else {
             return;
         };
-        if let Some(keys) = plan.removal {
+        if let Some(keys) = plan.keys_to_remove {
             self.propose_removal(shard, keys);
         }
         if plan.has_overdue_keys {
@@ -158,7 +158,7 @@ impl Store {
     ) -> bool {
         let mut bytes = 0;
         keys.retain(|(key, _)| {
-            let fits = bytes < entry_bytes(&self.cx.config);
+            let fits = bytes < expire_entry_bytes_max(&self.cx.config);
             bytes += key.len() + KEY_OVERHEAD_BYTES;
             fits
         });

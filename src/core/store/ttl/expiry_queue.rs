@@ -22,14 +22,14 @@ pub(super) struct ExpiryQueue {
     by_key: BTreeMap<Bytes, u64>,
     by_time: BTreeSet<(u64, Bytes)>,
     /// The sum of the keys' weights.
-    weight: usize,
+    total_key_weight: usize,
     /// The queue contains every key that expires before this time. `u64::MAX` if no key was evicted.
     complete_until: u64,
 }
 
 impl Default for ExpiryQueue {
     fn default() -> ExpiryQueue {
-        ExpiryQueue { by_key: BTreeMap::new(), by_time: BTreeSet::new(), weight: 0, complete_until: u64::MAX }
+        ExpiryQueue { by_key: BTreeMap::new(), by_time: BTreeSet::new(), total_key_weight: 0, complete_until: u64::MAX }
     }
 }
 
@@ -56,7 +56,7 @@ impl ExpiryQueue {
 
     /// Returns whether the queue is full and all its keys have expired at `time`, so that none may be evicted.
     pub fn is_full_of_expired(&self, time: u64, keys_max: usize) -> bool {
-        self.weight >= keys_max && self.by_time.last().is_some_and(|(last, _)| *last < time)
+        self.total_key_weight >= keys_max && self.by_time.last().is_some_and(|(last, _)| *last < time)
     }
 
     /// Requeues a key whose removal failed, unless a newer write has queued it again since.
@@ -71,10 +71,10 @@ impl ExpiryQueue {
         if let Some(before) = self.by_key.insert(key.clone(), expiry) {
             self.by_time.remove(&(before, key.clone()));
         } else {
-            self.weight += weight(&key);
+            self.total_key_weight += weight(&key);
         }
         self.by_time.insert((expiry, key));
-        while self.by_time.last().is_some_and(|(_, key)| self.weight - weight(key) >= keys_max) {
+        while self.by_time.last().is_some_and(|(_, key)| self.total_key_weight - weight(key) >= keys_max) {
             let (last, key) = self.by_time.pop_last().expect("queue is not empty");
             self.remove_from_key_index(&key);
             self.complete_until = self.complete_until.min(last);
@@ -83,7 +83,7 @@ impl ExpiryQueue {
 
     fn remove_from_key_index(&mut self, key: &Bytes) {
         self.by_key.remove(key);
-        self.weight -= weight(key);
+        self.total_key_weight -= weight(key);
     }
 
     /// Asserts that the two indexes and the total weight are consistent.
@@ -95,7 +95,7 @@ impl ExpiryQueue {
             self.by_time.len()
         );
         let sum: usize = self.by_key.keys().map(|key| weight(key)).sum();
-        invariant!(sum == self.weight, "expiry queue weighs {sum}, but the counter says {}", self.weight);
+        invariant!(sum == self.total_key_weight, "expiry queue weighs {sum}, but the counter says {}", self.total_key_weight);
     }
 
     /// Returns the earliest expiry in the queue.
@@ -150,7 +150,7 @@ mod tests {
         let mut queue = ExpiryQueue::default();
         (0..100).for_each(|number| queue.insert(vec![number; 9 * QUEUED_KEY_BYTES].into(), number.into(), 95));
         assert!(queue.is_full_of_expired(100, 95) && queue.has_evicted_before(11));
-        assert_eq!((queue.take_expired(100, usize::MAX).len(), queue.weight), (10, 0));
+        assert_eq!((queue.take_expired(100, usize::MAX).len(), queue.total_key_weight), (10, 0));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use self::{
-    clock::Stall,
+    clock::ProcessStall,
     expiry_queue::QUEUED_KEY_BYTES,
     state::{ExpiryState, ShardClock},
     wall_clocks::WallClocks,
@@ -49,28 +49,28 @@ use crate::{
 /// The maximum bytes of rows that the TTL scan examines in one ready cycle.
 const SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("expiry-slice-bytes", 256 << 10);
 /// The maximum bytes of keys in one `Expire` entry, plus one key.
-const ENTRY_BYTES: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
+const EXPIRE_ENTRY_BYTES_MAX: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
 /// The minimum capacity of each shard's expiry queue, in keys, regardless of the number of shards.
 const QUEUE_KEYS_MIN: usize = 1024;
 /// The maximum capacity of a shard's expiry queue, in keys. In production only the memory budget limits it.
 const QUEUE_KEYS_MAX: Threshold<usize> = threshold!("known-expiries", usize::MAX);
 /// The interval in milliseconds after which the leader logs the time on the shard's TTL clock, if no other entry has.
 /// This bounds the time that a shard loses if all its replicas restart and the wall clocks cannot measure the downtime.
-const TIME_LOG_INTERVAL_MILLIS: Threshold<u64> = threshold!("shard-time-millis", 60_000);
+const CLOCK_PROPOSAL_INTERVAL_MILLIS: Threshold<u64> = threshold!("shard-time-millis", 60_000);
 /// The number of keys with a removal in flight at which a shard stops proposing further batches, so that mass expiry
 /// does not crowd out client requests.
 const REMOVALS_IN_FLIGHT_MAX: Threshold<usize> = threshold!("expiring-keys", 128);
 
 /// Returns the maximum bytes of keys in one `Expire` entry under this configuration. An entry may exceed it by one key.
-fn entry_bytes(config: &StoreConfig) -> usize {
-    ENTRY_BYTES.get().min(config.group.max_entry_bytes as usize / 2)
+fn expire_entry_bytes_max(config: &StoreConfig) -> usize {
+    EXPIRE_ENTRY_BYTES_MAX.get().min(config.group.max_entry_bytes as usize / 2)
 }
 
 /// What a leader must do next about the expired keys of a shard.
 struct RemovalPlan {
     /// The expired keys to propose for removal, or `None` if no proposal is due. An empty list means that the proposal
     /// only logs the time on the shard's TTL clock.
-    removal: Option<Vec<(Bytes, u64)>>,
+    keys_to_remove: Option<Vec<(Bytes, u64)>>,
     /// Whether reads have to wait for the removals proposed so far.
     has_overdue_keys: bool,
 }
@@ -82,13 +82,13 @@ pub(super) struct Ttls {
     /// The shards whose replica has an [`ExpiryState`], because it leads or did so recently.
     led_shards: BTreeSet<ShardId>,
     /// The next key of each TTL scan in progress.
-    scans: BTreeMap<ShardId, Vec<u8>>,
+    scan_cursors: BTreeMap<ShardId, Vec<u8>>,
     /// The shards whose TTL scan hit a corrupt value, and is paused until the next tick.
     paused_scans: BTreeSet<ShardId>,
     /// The shards to check for more expired keys in the next ready cycle, for example after a removal was applied.
     shards_to_check: BTreeSet<ShardId>,
     pub wall_clocks: WallClocks,
-    last_stall: Option<Stall>,
+    last_stall: Option<ProcessStall>,
 }
 
 impl Ttls {
@@ -109,9 +109,9 @@ impl Ttls {
             self.led_shards.insert(shard);
             Box::new(ExpiryState::new(group, machine, cx.now))
         });
-        let clock = ttl.clock.get_or_insert(ShardClock { since: cx.now, time: 1, has_gap: false });
-        planted!(UseNodeClockForTtls, *clock = ShardClock { since: Instant(1), time: 1, has_gap: false });
-        expiries.time = clock.at(cx.now).max(machine.time());
+        let clock = ttl.clock.get_or_insert(ShardClock { since: cx.now, time: 1, may_have_missed_time: false });
+        planted!(UseNodeClockForTtls, *clock = ShardClock { since: Instant(1), time: 1, may_have_missed_time: false });
+        expiries.ttl_clock_millis = clock.at(cx.now).max(machine.time());
         expiries.queue_capacity = keys.max(QUEUE_KEYS_MIN).min(QUEUE_KEYS_MAX.get());
         Some((expiries, machine))
     }
@@ -129,14 +129,14 @@ impl Ttls {
             && std::mem::take(&mut expiries.must_scan)
         {
             let start = machine.shard().range.start.clone();
-            self.scans.insert(replica.shard, start);
+            self.scan_cursors.insert(replica.shard, start);
         }
     }
 
     /// Starts a TTL scan of the rows from `start` on, which a merge has added. A scan in progress reaches them anyway.
     pub fn scan_from(&mut self, replica: &mut Replica, start: &[u8], cx: &Context) {
         if replica.ttl.has_clock() && self.expiries(replica, cx).is_some_and(|(expiries, _)| !expiries.must_scan) {
-            self.scans.entry(replica.shard).or_insert_with(|| start.to_vec());
+            self.scan_cursors.entry(replica.shard).or_insert_with(|| start.to_vec());
         }
     }
 
@@ -149,7 +149,7 @@ impl Ttls {
         if !group.has_applied_own_term() || !has_begun {
             return Some(&[]);
         }
-        self.scans.get(&replica.shard).map(Vec::as_slice)
+        self.scan_cursors.get(&replica.shard).map(Vec::as_slice)
     }
 
     /// Records that the value or the write ids of `key` expire at `expiry`, a time on the shard's TTL clock. Write ids
@@ -162,7 +162,7 @@ impl Ttls {
 
     /// Returns the shards with a TTL scan in progress that is not paused.
     fn scanning_shards(&self) -> Vec<ShardId> {
-        self.scans.keys().copied().filter(|shard| !self.paused_scans.contains(shard)).collect()
+        self.scan_cursors.keys().copied().filter(|shard| !self.paused_scans.contains(shard)).collect()
     }
 
     /// Scans the next rows of `replica` for TTLs, and adds the locks in them to `locks`.
@@ -175,26 +175,26 @@ impl Ttls {
         cx: &Context,
     ) -> Result<(), EngineError> {
         let shard = replica.shard;
-        let mut from = self.scans.remove(&shard).expect("the shard is being scanned");
+        let mut from = self.scan_cursors.remove(&shard).expect("the shard is being scanned");
         let Some((expiries, machine)) = self.expiries(replica, cx) else { return Ok(()) };
         let end = &machine.shard().range.end;
         if !end.is_empty() && from >= *end {
             // The keys that remained to be scanned were split off into another shard.
             return Ok(());
         }
-        let must_pause = budget.is_exhausted() || expiries.is_full_of_expired();
+        let must_pause = budget.is_exhausted() || expiries.is_queue_full_of_expired_keys();
         let remaining = KeyRange { start: from.clone(), end: end.clone() };
         let is_done = if must_pause { Ok(false) } else { scan_rows(expiries, view, &mut from, machine, budget, locks) };
         let term = expiries.term;
         let epoch = machine.shard().epoch;
         read_trace::report(|| {
             let (_, applied) = replica.group().expect("leader has a raft group").last_applied_position();
-            let as_of = ReadPosition { shard, epoch, applied };
+            let as_of = ReadPosition { shard, epoch, applied_index: applied };
             ReadTrace::TtlScanStep { as_of, term, remaining, is_done: matches!(is_done, Ok(true)) }
         });
         self.shards_to_check.insert(shard);
         if !matches!(is_done, Ok(true)) {
-            self.scans.insert(shard, from);
+            self.scan_cursors.insert(shard, from);
         }
         is_done.map(drop)
     }
@@ -202,7 +202,7 @@ impl Ttls {
     /// Pauses the TTL scan of `shard` until the next tick, because the value of `key` is corrupt. The row may have a
     /// lock, so the scan retries it until it is repaired, and skips it only if the value `is_lost`.
     fn pause_scan(&mut self, shard: ShardId, key: &[u8], is_lost: bool) {
-        self.scans.insert(shard, if is_lost { [key, &[0]].concat() } else { key.to_vec() });
+        self.scan_cursors.insert(shard, if is_lost { [key, &[0]].concat() } else { key.to_vec() });
         self.paused_scans.insert(shard);
     }
 
@@ -238,8 +238,8 @@ impl Ttls {
         cx: &Context,
     ) -> Option<RemovalPlan> {
         let shard = replica.shard;
-        let is_scanning = self.scans.contains_key(&shard);
-        let entry_bytes = entry_bytes(&cx.config);
+        let is_scanning = self.scan_cursors.contains_key(&shard);
+        let entry_bytes = expire_entry_bytes_max(&cx.config);
         // Call `expiries` even if the shard may not propose, since it drops the state of a replica that no longer
         // leads.
         let (expiries, machine) = self.expiries(replica, cx)?;
@@ -248,13 +248,13 @@ impl Ttls {
         let removal = expiries.next_removal(machine.time(), entry_bytes);
         // A new scan would find the queued keys again, so start it only after the removal of all expired ones is
         // proposed.
-        let has_expired = expiries.queue.earliest_expiry().is_some_and(|expiry| expiry < expiries.time);
-        if !is_scanning && !has_expired && expiries.queue.has_evicted_before(expiries.time) {
+        let has_expired = expiries.queue.earliest_expiry().is_some_and(|expiry| expiry < expiries.ttl_clock_millis);
+        if !is_scanning && !has_expired && expiries.queue.has_evicted_before(expiries.ttl_clock_millis) {
             expiries.queue.reset_evictions();
             let start = machine.shard().range.start.clone();
-            self.scans.insert(shard, start);
+            self.scan_cursors.insert(shard, start);
         }
-        Some(RemovalPlan { removal, has_overdue_keys })
+        Some(RemovalPlan { keys_to_remove: removal, has_overdue_keys })
     }
 
     /// Handles the outcome of an `Expire` proposal, and requeues the keys that were not removed.
@@ -273,15 +273,15 @@ impl Ttls {
     #[inline]
     pub fn has_work(&self, replicas: &Replicas, readers: &Readers) -> bool {
         let may_scan =
-            |shard| replicas[shard].ttl.expiries.as_ref().is_some_and(|expiries| !expiries.is_full_of_expired());
-        let has_scan = self.scans.keys().any(|shard| may_scan(*shard) && !self.paused_scans.contains(shard));
+            |shard| replicas[shard].ttl.expiries.as_ref().is_some_and(|expiries| !expiries.is_queue_full_of_expired_keys());
+        let has_scan = self.scan_cursors.keys().any(|shard| may_scan(*shard) && !self.paused_scans.contains(shard));
         !self.shards_to_check.is_empty() || has_scan && !readers.is_prefetching(BackgroundWork::LeaderScans)
     }
 
     /// Forgets `shard`, whose replica was destroyed or quarantined.
     pub fn remove_shard(&mut self, shard: ShardId) {
         self.led_shards.remove(&shard);
-        self.scans.remove(&shard);
+        self.scan_cursors.remove(&shard);
     }
 
     /// Asserts that the replicas with an expiry queue are listed and have a clock, and that each queue is consistent.
@@ -324,17 +324,17 @@ fn scan_rows(
     locks: &mut Vec<(Bytes, LockOwner)>,
 ) -> Result<bool, EngineError> {
     let end = &machine.shard().range.end;
-    let FlaggedKeys { keys, next_key, rows_seen, .. } = view.flagged_keys(from, end, budget.rows_left())?;
+    let FlaggedKeys { keys, next_key, rows_seen, .. } = view.keys_with_metadata(from, end, budget.rows_left())?;
     let skipped_rows = rows_seen.saturating_sub(keys.len());
     for key in keys {
         from.clone_from(&key);
-        if budget.is_exhausted() || expiries.is_full_of_expired() {
+        if budget.is_exhausted() || expiries.is_queue_full_of_expired_keys() {
             return Ok(false);
         }
         let header = RowHeader::read(view, &key)?.unwrap_or_default();
         // Charge the row's full size if its value had to be read. Otherwise one step of the scan could read more bytes
         // than a prefetch loads, and would keep missing the cache.
-        budget.charge_row(key.len() + if header.is_long() { header.bytes } else { header.bytes.min(QUEUED_KEY_BYTES) });
+        budget.charge_row(key.len() + if header.may_exceed_preview() { header.bytes } else { header.bytes.min(QUEUED_KEY_BYTES) });
         let row = header.row;
         if let Some(lock) = row.lock {
             probe!(Ttls, "a leader finds a hold on its walk");

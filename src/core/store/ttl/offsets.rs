@@ -31,11 +31,11 @@ impl Ttls {
     /// shard and has applied all entries of earlier leaders.
     #[inline]
     pub fn close_clock_gap(&mut self, replica: &mut Replica, cx: &Context) {
-        if !replica.ttl.has_gap() || !replica.group().is_some_and(Group::has_applied_own_term) {
+        if !replica.ttl.clock_may_have_missed_time() || !replica.group().is_some_and(Group::has_applied_own_term) {
             return;
         }
         let Some((expiries, machine)) = self.expiries(replica, cx) else { return };
-        let counted = expiries.time;
+        let counted = expiries.ttl_clock_millis;
         let has_waited = cx.now.since(expiries.leader_since) >= WALL_CLOCK_WAIT;
         let wall = self.wall_clocks.voters_time(machine.shard(), cx.now);
         if !wall.is_some_and(WallTime::is_precise) && machine.has_wall_clock_offsets() && !has_waited {
@@ -45,13 +45,13 @@ impl Ttls {
         let by_wall = wall.map_or(0, |wall| machine.shard_time_at(wall));
         planted!(TtlsIgnoreDowntime, let by_wall = 0);
         probe!(Ttls, by_wall > counted, "a restarted leader counts its downtime by the wall clocks");
-        replica.ttl.clock = Some(ShardClock { since: cx.now, time: counted.max(by_wall), has_gap: false });
+        replica.ttl.clock = Some(ShardClock { since: cx.now, time: counted.max(by_wall), may_have_missed_time: false });
     }
 
     /// Returns the `SetClock` command that `replica` must propose now, if any. The command logs the offsets between the
     /// shard's TTL clock and the voters' wall clocks, and the end of an outage. An outage alone is logged only if
     /// `precedes_timestamp` says that a timestamped command follows, so that an election by itself writes nothing.
-    pub(super) fn clock_command(
+    pub(super) fn due_set_clock_command(
         &mut self,
         replica: &mut Replica,
         precedes_timestamp: bool,
@@ -59,7 +59,7 @@ impl Ttls {
     ) -> Option<Command> {
         let wall = self.wall_clocks.voters_time(replica.machine_if_leader()?.shard(), cx.now);
         let (expiries, machine) = self.expiries(replica, cx)?;
-        let time = expiries.time;
+        let time = expiries.ttl_clock_millis;
         let ends_outage = expiries.has_had_outage;
         let is_logged = wall.is_none_or(|wall| machine.wall_clock_offsets_match(time, wall))
             || expiries.pending_clock_proposals > 0;

@@ -34,7 +34,7 @@ impl Replica {
                     || self.ttl.has_clock()
             }
             Op::Range(op) => matches!(&**op, RangeOp::Absorb { right, .. }
-                if KvMachine::decode(&right.machine).is_ok_and(|right| right.time() > 0)),
+                if KvMachine::decode(&right.encoded_state_machine).is_ok_and(|right| right.time() > 0)),
             _ => false,
         }
     }
@@ -44,7 +44,7 @@ impl Ttls {
     /// Returns the expiry of the key of `write` if a removal must be proposed before the write. A write that depends on
     /// the old value must not see an expired one.
     #[inline]
-    pub fn expiry_to_remove_first(
+    pub fn expiry_blocking_write(
         &mut self,
         replica: &mut Replica,
         write: &Write,
@@ -58,9 +58,9 @@ impl Ttls {
             return Err(Refused::Transferring);
         }
         let shard = replica.shard;
-        let is_scanning = self.scans.contains_key(&shard);
+        let is_scanning = self.scan_cursors.contains_key(&shard);
         let Some((expiries, _)) = self.expiries(replica, cx) else { return Ok(None) };
-        let time = expiries.time;
+        let time = expiries.ttl_clock_millis;
         let may_be_unknown = is_scanning || expiries.must_scan || expiries.queue.has_evicted_before(time);
         let expiry = expiries.queue.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time));
         invariant!(
@@ -87,9 +87,9 @@ impl Ttls {
 
     /// Returns whether a view of the applied state of `replica` may show a key that was already past its expiry and
     /// grace period at `arrived`, when a consistent snapshot was requested.
-    pub fn may_show_overdue(&self, replica: &Replica, arrived: Instant) -> bool {
+    pub fn may_show_expired_keys(&self, replica: &Replica, arrived: Instant) -> bool {
         let is_behind = |time| time < self.required_log_time(replica, arrived);
-        replica.ttl.has_gap() || replica.applied_time().is_some_and(is_behind)
+        replica.ttl.clock_may_have_missed_time() || replica.applied_time().is_some_and(is_behind)
     }
 
     /// Returns the times on the shard's TTL clock that `read` needs to evaluate TTLs. On a follower, `leader_time`
@@ -108,11 +108,11 @@ impl Ttls {
         let Some(mut clock) = replica.ttl.clock else { return ReadTimes::default() };
         let leader_time = leader_time();
         let leads = replica.is_leader();
-        if clock.has_gap && leader_time.is_none() {
+        if clock.may_have_missed_time && leader_time.is_none() {
             // Any key with a TTL may have expired during downtime that the shard's clock has not counted yet, so a read
             // that finds one must be retried.
             let logged_time_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
-            return ReadTimes { now: None, expiry_cutoff: u64::MAX, logged_time_min };
+            return ReadTimes { now: None, expiry_cutoff: u64::MAX, export_shard_time_min: logged_time_min };
         }
         let now = if leads { Some(clock.at(now)) } else { leader_time };
         let expiry_cutoff = clock.at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(EXPIRY_GRACE_MILLIS);
@@ -124,7 +124,7 @@ impl Ttls {
         ReadTimes {
             now,
             expiry_cutoff,
-            logged_time_min: if is_export { self.required_log_time(replica, arrived) } else { 0 },
+            export_shard_time_min: if is_export { self.required_log_time(replica, arrived) } else { 0 },
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{QUEUE_KEYS_MIN, REMOVALS_IN_FLIGHT_MAX, TIME_LOG_INTERVAL_MILLIS, expiry_queue::ExpiryQueue};
+use super::{QUEUE_KEYS_MIN, REMOVALS_IN_FLIGHT_MAX, CLOCK_PROPOSAL_INTERVAL_MILLIS, expiry_queue::ExpiryQueue};
 use crate::{
     invariant::invariant,
     probe::probe,
@@ -28,8 +28,8 @@ impl ShardTtl {
     }
 
     /// Returns whether the shard's clock may have missed a long interval, such as downtime before a restart.
-    pub(super) fn has_gap(&self) -> bool {
-        self.clock.is_some_and(|clock| clock.has_gap)
+    pub(super) fn clock_may_have_missed_time(&self) -> bool {
+        self.clock.is_some_and(|clock| clock.may_have_missed_time)
     }
 
     /// Returns the time on this replica's TTL clock at `now`, in milliseconds, or zero if the shard has no clock.
@@ -79,7 +79,7 @@ pub struct ShardClock {
     pub since: Instant,
     pub time: u64,
     /// Whether the clock may have missed a long interval, such as downtime before a restart.
-    pub has_gap: bool,
+    pub may_have_missed_time: bool,
 }
 
 impl ShardClock {
@@ -109,7 +109,7 @@ pub(super) struct ExpiryState {
     /// The number of pending `SetClock` proposals.
     pub pending_clock_proposals: usize,
     /// The time on the shard's TTL clock at the last call of [`super::Ttls::expiries`].
-    pub time: u64,
+    pub ttl_clock_millis: u64,
     pub queue: ExpiryQueue,
     /// The capacity of `queue`, in keys.
     pub queue_capacity: usize,
@@ -133,7 +133,7 @@ impl ExpiryState {
             leader_since: now,
             has_had_outage: true,
             pending_clock_proposals: 0,
-            time: 0,
+            ttl_clock_millis: 0,
             queue: ExpiryQueue::default(),
             queue_capacity: QUEUE_KEYS_MIN,
             must_scan,
@@ -143,17 +143,17 @@ impl ExpiryState {
     }
 
     /// Returns whether the TTL scan must wait for removals, because the expiry queue is full of expired keys.
-    pub fn is_full_of_expired(&self) -> bool {
-        self.queue.is_full_of_expired(self.time, self.queue_capacity)
+    pub fn is_queue_full_of_expired_keys(&self) -> bool {
+        self.queue.is_full_of_expired(self.ttl_clock_millis, self.queue_capacity)
     }
 
     fn is_overdue(&self, expiry: u64) -> bool {
-        expiry < self.time.saturating_sub(EXPIRY_GRACE_MILLIS)
+        expiry < self.ttl_clock_millis.saturating_sub(EXPIRY_GRACE_MILLIS)
     }
 
     /// Returns whether a key is expired for longer than the grace period, so that reads must wait for its removal.
     pub fn has_overdue_keys(&self) -> bool {
-        self.has_expiry_before(self.time.saturating_sub(EXPIRY_GRACE_MILLIS))
+        self.has_expiry_before(self.ttl_clock_millis.saturating_sub(EXPIRY_GRACE_MILLIS))
     }
 
     /// Returns whether a known key that is not removed yet expired before `time`.
@@ -172,9 +172,9 @@ impl ExpiryState {
         if !self.removals_in_flight.is_empty() && !may_add {
             return None;
         }
-        let expired = self.queue.take_expired(self.time, bytes_max);
-        invariant!(expired.iter().all(|(_, expiry)| *expiry < self.time), "a key is to be removed before its expiry");
-        let must_write_time = self.must_log_time || self.time > logged_time + TIME_LOG_INTERVAL_MILLIS.get();
+        let expired = self.queue.take_expired(self.ttl_clock_millis, bytes_max);
+        invariant!(expired.iter().all(|(_, expiry)| *expiry < self.ttl_clock_millis), "a key is to be removed before its expiry");
+        let must_write_time = self.must_log_time || self.ttl_clock_millis > logged_time + CLOCK_PROPOSAL_INTERVAL_MILLIS.get();
         (!expired.is_empty() || must_write_time && self.queue.may_have_keys()).then_some(expired)
     }
 

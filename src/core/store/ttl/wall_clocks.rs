@@ -14,28 +14,28 @@ use crate::{
 const VALID_CLOCK_MIN_MILLIS: u64 = 1_577_836_800_000;
 
 /// A reading of a wall clock.
-struct Reading {
+struct WallClockReading {
     unix_millis: u64,
     /// When the reading was taken, or arrived from a peer.
     at: Instant,
     /// The age of the reading in ticks.
-    age: usize,
+    age_ticks: usize,
 }
 
 /// The last reading of each store's wall clock.
 #[derive(Default)]
-pub(in crate::store) struct WallClocks(BTreeMap<StoreId, Reading>);
+pub(in crate::store) struct WallClocks(BTreeMap<StoreId, WallClockReading>);
 
 impl WallClocks {
     pub fn record(&mut self, store: StoreId, unix_millis: u64, now: Instant) {
-        self.0.insert(store, Reading { unix_millis, at: now, age: 0 });
+        self.0.insert(store, WallClockReading { unix_millis, at: now, age_ticks: 0 });
     }
 
     /// Drops readings that are older than an election timeout, since those clocks may have jumped meanwhile.
     pub fn tick(&mut self, election_ticks: usize) {
         self.0.retain(|_, reading| {
-            reading.age += 1;
-            reading.age <= election_ticks
+            reading.age_ticks += 1;
+            reading.age_ticks <= election_ticks
         });
     }
 

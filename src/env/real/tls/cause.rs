@@ -15,11 +15,11 @@ const NO_CERTIFICATE: &str =
     "the other side demands a TLS certificate, and this side has none; `ctl` takes one with --cert and --key";
 
 /// The last second of the year 9999, as Unix time. No certificate expires later, and a later date cannot be formatted.
-const LAST_DATE: Duration = Duration::from_secs(253_402_300_799);
+const FORMATTABLE_DATE_MAX: Duration = Duration::from_secs(253_402_300_799);
 
 /// Formats a time since the Unix epoch as an RFC 3339 date.
 pub(super) fn format_date(time: Duration) -> String {
-    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + time.min(LAST_DATE)).to_string()
+    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + time.min(FORMATTABLE_DATE_MAX)).to_string()
 }
 
 /// Describes `error` as a phrase that completes "the certificate ...".

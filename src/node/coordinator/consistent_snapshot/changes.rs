@@ -30,7 +30,7 @@ impl ConsistentSnapshotCoordinator {
         self.router.require_registered()?;
         let timeout = self.router.rpc().extend_timeout(STEP_TIMEOUT);
         let replies = self
-            .call_stores(&self.router.store_addresses(), snapshot, ConsistentSnapshotStep::Revisions, timeout)
+            .call_stores(&self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ListShardRevisions, timeout)
             .await;
         let have_all_responded =
             replies.iter().all(|reply| !matches!(reply, None | Some(ConsistentSnapshotReply::RetryLater(_))));
@@ -41,7 +41,7 @@ impl ConsistentSnapshotCoordinator {
                 Some(ConsistentSnapshotReply::Revisions(store, incarnation, shard_views)) => {
                     (store, incarnation, shard_views, Vec::new())
                 }
-                Some(ConsistentSnapshotReply::StampedRevisions(store, incarnation, shard_views, times)) => {
+                Some(ConsistentSnapshotReply::RevisionsWithTimes(store, incarnation, shard_views, times)) => {
                     (store, incarnation, shard_views, times)
                 }
                 _ => continue,

@@ -133,7 +133,7 @@ impl ConsistentSnapshotCoordinator {
     ) -> BoxFuture<'a, Result<ConsistentSnapshotId, Error>> {
         Box::pin(async move {
             self.router.require_registered()?;
-            let deadline = self.router.env().now() + self.router.deadline();
+            let deadline = self.router.env().now() + self.router.request_deadline();
             let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
             loop {
                 let reason = match self.try_snapshot(needed, user, is_admin, deadline).await {
@@ -150,7 +150,7 @@ impl ConsistentSnapshotCoordinator {
     /// not finish before `deadline`.
     async fn back_off(&self, backoff: &mut Backoff, deadline: Instant, reason: &Error) -> Result<(), Error> {
         let wait = self.router.rng().jitter(backoff.next_delay());
-        if self.router.env().now() + wait + self.shortest_pause() >= deadline {
+        if self.router.env().now() + wait + self.shortest_write_pause() >= deadline {
             let reason = format!("the consistent snapshot of all shards has timed out: {reason}");
             return Err(unavailable(reason));
         }
@@ -171,7 +171,7 @@ impl ConsistentSnapshotCoordinator {
             match self.pause_and_resume(snapshot, |length| ConsistentSnapshotStep::Pause(length, is_admin)).await {
                 Ok(attempt) => attempt,
                 Err(PauseRefusal::RetryLater(reason)) => return Err(unavailable(reason)),
-                Err(PauseRefusal::UseShared) => return self.copy_shared(needed, user, is_admin, deadline).await,
+                Err(PauseRefusal::MustUseSharedSnapshot) => return self.copy_shared(needed, user, is_admin, deadline).await,
             };
         let is_complete = attempt.shard_views.covers(needed);
         self.adapt_pause(&attempt, is_complete);
@@ -231,13 +231,13 @@ impl ConsistentSnapshotCoordinator {
         step: ConsistentSnapshotStep,
     ) -> Result<ConsistentSnapshotReply, Error> {
         let address = self.locate_key(snapshot, key).await?;
-        match self.call_store(&address, snapshot, step, self.router.deadline()).await {
+        match self.call_store(&address, snapshot, step, self.router.request_deadline()).await {
             None => Err(unavailable("the store that holds this part of the snapshot does not respond")),
             Some(ConsistentSnapshotReply::RetryLater(reason)) => Err(unavailable(reason)),
             Some(ConsistentSnapshotReply::Lost(reason)) => Err(Error::new(Cause::ValueLost, reason)),
             Some(ConsistentSnapshotReply::NotFound) => Err(expired_error()),
-            Some(ConsistentSnapshotReply::StampedPage(page, stamp)) => {
-                Ok(ConsistentSnapshotReply::Page(ConsistentSnapshotPage { stamp: Some(stamp), ..page }))
+            Some(ConsistentSnapshotReply::PageWithTimestamp(page, stamp)) => {
+                Ok(ConsistentSnapshotReply::Page(ConsistentSnapshotPage { ttl_base_unix_ms: Some(stamp), ..page }))
             }
             Some(reply) => Ok(reply),
         }
@@ -338,16 +338,16 @@ impl ConsistentSnapshotCoordinator {
                             .call_store_for_key(
                                 snapshot,
                                 &owner.primary,
-                                ConsistentSnapshotStep::Effects(owner.clone()),
+                                ConsistentSnapshotStep::CommittedWrites(owner.clone()),
                             )
                             .await?
                         {
-                            ConsistentSnapshotReply::Effects(effects) => new.insert(effects.into_iter().collect()),
+                            ConsistentSnapshotReply::CommittedWrites(effects) => new.insert(effects.into_iter().collect()),
                             _ => return Err(Error::unexpected_reply("a snapshot request")),
                         }
                     }
                 };
-                let effect = effects.get(&key).and_then(Option::as_ref).filter(|effect| effect.version == version);
+                let effect = effects.get(&key).and_then(Option::as_ref).filter(|effect| effect.reserved_version == version);
                 if let Some(change) = effect.and_then(|effect| effect.change.as_ref()) {
                     probe!(ConsistentSnapshots, "a cut has a write that only its anchor knows");
                     content = apply_change(content, change);

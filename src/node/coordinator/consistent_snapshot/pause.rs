@@ -33,7 +33,7 @@ pub(super) enum PauseRefusal {
     RetryLater(String),
     /// The store currently pauses its writes only for shared snapshots, each of which serves many scans. The caller
     /// must copy such a snapshot instead of taking its own; see [`ConsistentSnapshotReply::UseShared`].
-    UseShared,
+    MustUseSharedSnapshot,
 }
 
 /// The result of an attempt at a consistent snapshot in which no store refused to pause its writes. The snapshot may
@@ -68,7 +68,7 @@ impl SnapshotAttempt {
 impl ConsistentSnapshotCoordinator {
     /// Returns how long a consistent snapshot pauses writes in a cluster with fast disks. That allows time for the
     /// request to reach a leader, and two round trips for the writes in flight to commit.
-    pub(super) fn shortest_pause(&self) -> Duration {
+    pub(super) fn shortest_write_pause(&self) -> Duration {
         let leaders: Vec<_> =
             self.router.routes_and_stores().0.iter().filter_map(|route| Some(route.leader?.store)).collect();
         let round_trips = BTreeSet::from_iter(leaders).into_iter().filter_map(|store| self.router.round_trip(store));
@@ -77,7 +77,7 @@ impl ConsistentSnapshotCoordinator {
 
     pub(super) fn next_pause(&self) -> Duration {
         let learned = lock(&self.pause_history).pause;
-        self.shortest_pause().max(learned)
+        self.shortest_write_pause().max(learned)
     }
 
     /// Returns the addresses of the stores to include in a snapshot, and those of the unresponsive stores to skip.
@@ -113,7 +113,7 @@ impl ConsistentSnapshotCoordinator {
             let has_paused = reply == Some(ConsistentSnapshotReply::Paused);
             let refusal = match reply {
                 Some(ConsistentSnapshotReply::RetryLater(reason)) => Some(PauseRefusal::RetryLater(reason)),
-                Some(ConsistentSnapshotReply::UseShared) => Some(PauseRefusal::UseShared),
+                Some(ConsistentSnapshotReply::MustUseSharedSnapshot) => Some(PauseRefusal::MustUseSharedSnapshot),
                 _ => None,
             };
             // Abort without waiting for the other replies. A store that completes a write pause refuses the next one
@@ -135,7 +135,7 @@ impl ConsistentSnapshotCoordinator {
         unresponsive_stores.extend(late.iter().cloned());
         lock(&self.pause_history).unresponsive_stores.clone_from(&unresponsive_stores);
         self.send_in_background(late, snapshot, ConsistentSnapshotStep::Release);
-        let (shard_views, _) = self.gather_shard_views(&stores, snapshot, ConsistentSnapshotStep::Resume).await;
+        let (shard_views, _) = self.gather_shard_views(&stores, snapshot, ConsistentSnapshotStep::ResumeWrites).await;
         buggify!(ConsistentSnapshots, "cut-pieces-late", shard_views);
         Ok(SnapshotAttempt { shard_views, stores, unresponsive_stores, pause, slowest_response })
     }

@@ -32,14 +32,14 @@ const WAITING_SCANS_MAX: usize = 1 << 16;
 const TRACKED_SNAPSHOTS_MAX: usize = 64;
 /// The minimum interval between the starts of two consistent snapshots, as a multiple of the time for which each pauses
 /// writes. So after a pause, a store refuses the next one for nine times as long.
-const PAUSE_INTERVAL_FACTOR: u32 = 10;
+const INTERVAL_TO_PAUSE_RATIO: u32 = 10;
 /// Retry delay after a store refuses to pause its writes for a consistent snapshot although it had reported being
 /// ready, as happens when two nodes take snapshots at the same time.
 const REFUSED_PAUSE_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A scan that is waiting for the next consistent snapshot, which it will share with the other waiting scans.
 struct WaitingScan {
-    needed: KeyRange,
+    needed_range: KeyRange,
     reply: oneshot::Sender<Result<SharedSnapshot, Error>>,
 }
 
@@ -64,14 +64,14 @@ pub(super) struct SnapshotHostState {
 pub(crate) struct SharedSnapshotHandle {
     coordinator: ConsistentSnapshotCoordinator,
     /// The address of the node that took the snapshot and counts its readers, or `None` for this node.
-    host: Option<String>,
+    owner_node_address: Option<String>,
     pub id: ConsistentSnapshotId,
 }
 
 impl Drop for SharedSnapshotHandle {
     fn drop(&mut self) {
         lock(&self.coordinator.cache).remove_reader(self.id);
-        let Some(host) = self.host.take() else { return self.coordinator.release_shared(self.id) };
+        let Some(host) = self.owner_node_address.take() else { return self.coordinator.release_shared_snapshot(self.id) };
         let router = self.coordinator.router.clone();
         let request = Request::ReleaseSharedSnapshot(self.id);
         let release = async move { drop(router.call_while_responsive(&host, request, STEP_TIMEOUT).await) };
@@ -99,7 +99,7 @@ impl ConsistentSnapshotCoordinator {
     }
 
     fn longest_cooldown(&self) -> Duration {
-        self.pause_max * PAUSE_INTERVAL_FACTOR
+        self.pause_max * INTERVAL_TO_PAUSE_RATIO
     }
 
     /// Returns the address of the node that should take the snapshots that all scans share, or `None` for this node.
@@ -126,20 +126,20 @@ impl ConsistentSnapshotCoordinator {
         // releases the snapshot.
         self.router.env().spawn("ask for a shared cut", async move {
             let shared = match &host {
-                Some(address) => coordinator.call_host(address, needed).await,
+                Some(address) => coordinator.request_shared_snapshot_from(address, needed).await,
                 None => coordinator.await_hosted_snapshot(needed).await,
             };
             let _ = sender.send(shared.map(|SharedSnapshot { id, shard_views }| {
                 lock(&coordinator.cache).add_reader(id, shard_views, coordinator.router.env().now());
-                SharedSnapshotHandle { coordinator, host, id }
+                SharedSnapshotHandle { coordinator, owner_node_address: host, id }
             }));
         });
         let timeout = deadline.since(self.router.env().now());
         within(self.router.env(), timeout, receiver).await.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_error()))
     }
 
-    async fn call_host(&self, address: &str, needed: KeyRange) -> Result<SharedSnapshot, Error> {
-        let timeout = self.router.deadline() + self.longest_cooldown() + STEP_TIMEOUT;
+    async fn request_shared_snapshot_from(&self, address: &str, needed: KeyRange) -> Result<SharedSnapshot, Error> {
+        let timeout = self.router.request_deadline() + self.longest_cooldown() + STEP_TIMEOUT;
         match self.router.call_while_responsive(address, Request::AcquireSharedSnapshot(needed), timeout).await {
             Ok(Response::SharedSnapshot(shared)) => shared.map_err(unavailable),
             _ => {
@@ -160,7 +160,7 @@ impl ConsistentSnapshotCoordinator {
         let handle = self.request_from_host(self.choose_snapshot_host(), needed, deadline).await?;
         let snapshot = ConsistentSnapshotId::new(self.router.rng().id(), user);
         let (stores, _) = self.stores_to_pause_and_skip();
-        let step = ConsistentSnapshotStep::Copy { shared: handle.id, is_admin };
+        let step = ConsistentSnapshotStep::CopySharedSnapshot { shared: handle.id, is_admin };
         let replies = self.call_stores(&stores, snapshot, step, self.router.rpc().extend_timeout(STEP_TIMEOUT)).await;
         let refusal = replies.iter().flatten().find_map(|reply| match reply {
             ConsistentSnapshotReply::RetryLater(reason) => Some(reason.clone()),
@@ -184,18 +184,18 @@ impl ConsistentSnapshotCoordinator {
             if host.waiting.len() >= WAITING_SCANS_MAX {
                 return Err(unavailable(format!("{WAITING_SCANS_MAX} scans are already waiting for a snapshot")));
             }
-            host.waiting.push(WaitingScan { needed, reply });
+            host.waiting.push(WaitingScan { needed_range: needed, reply });
             std::mem::replace(&mut host.is_task_running, true)
         };
         if !was_running {
             self.router.env().spawn("take shared cuts", self.clone().serve_waiting_scans());
         }
-        let shared = within(self.router.env(), self.router.deadline() + self.longest_cooldown(), receiver).await;
+        let shared = within(self.router.env(), self.router.request_deadline() + self.longest_cooldown(), receiver).await;
         shared.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_error()))
     }
 
     /// Releases one reader's reference to a shared snapshot. After the last one, the stores free the snapshot.
-    pub fn release_shared(&self, id: ConsistentSnapshotId) {
+    pub fn release_shared_snapshot(&self, id: ConsistentSnapshotId) {
         let mut host = lock(&self.host_state);
         let Some(index) = host.in_use.iter().position(|snapshot| snapshot.id == id) else { return };
         host.in_use[index].readers -= 1;
@@ -209,7 +209,7 @@ impl ConsistentSnapshotCoordinator {
 
     /// Takes shared snapshots until no scan is waiting.
     async fn serve_waiting_scans(self) {
-        while self.retain_waiting_scans() {
+        while self.prune_cancelled_scans() {
             let id = ConsistentSnapshotId::new(self.router.rng().id(), "");
             let is_announced = self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
             let cooldown = if is_announced { self.announce(id).await } else { Duration::ZERO };
@@ -223,7 +223,7 @@ impl ConsistentSnapshotCoordinator {
 
     /// Drops the cancelled scans, and returns whether any scan is still waiting. If not, records that the task that
     /// takes snapshots for them has stopped.
-    fn retain_waiting_scans(&self) -> bool {
+    fn prune_cancelled_scans(&self) -> bool {
         let mut host = lock(&self.host_state);
         host.waiting.retain(|waiter| !waiter.reply.is_closed());
         host.is_task_running = !host.waiting.is_empty();
@@ -234,7 +234,7 @@ impl ConsistentSnapshotCoordinator {
     /// Without this step, one store's refusal would waste the pauses of all others.
     async fn announce(&self, id: ConsistentSnapshotId) -> Duration {
         let (stores, _) = self.stores_to_pause_and_skip();
-        let replies = self.call_stores(&stores, id, ConsistentSnapshotStep::AnnounceShared, self.next_pause()).await;
+        let replies = self.call_stores(&stores, id, ConsistentSnapshotStep::AnnounceSharedSnapshot, self.next_pause()).await;
         let cooldowns = replies.into_iter().filter_map(|reply| match reply {
             Some(ConsistentSnapshotReply::RetryAfter(cooldown)) => Some(cooldown),
             _ => None,
@@ -248,7 +248,7 @@ impl ConsistentSnapshotCoordinator {
         let waiters = std::mem::take(&mut lock(&self.host_state).waiting);
         let step = |length| {
             if is_announced {
-                ConsistentSnapshotStep::PauseShared(length)
+                ConsistentSnapshotStep::PauseForSharedSnapshot(length)
             } else {
                 ConsistentSnapshotStep::Pause(length, false)
             }
@@ -263,7 +263,7 @@ impl ConsistentSnapshotCoordinator {
             }
         };
         let (served, unserved): (Vec<_>, Vec<_>) =
-            waiters.into_iter().partition(|waiter| attempt.shard_views.covers(&waiter.needed));
+            waiters.into_iter().partition(|waiter| attempt.shard_views.covers(&waiter.needed_range));
         probe!(ConsistentSnapshots, served.len() > 1, "several scans share a cut");
         if self.adapt_pause(&attempt, unserved.is_empty()) {
             lock(&self.host_state).waiting.extend(unserved);
@@ -272,12 +272,12 @@ impl ConsistentSnapshotCoordinator {
         }
         // Count this task as a reader, so that the snapshot is not released before every waiter has received it.
         self.track_readers(TrackedSnapshot { id, readers: served.len() + 1, stores: attempt.stores });
-        for WaitingScan { needed, reply } in served {
+        for WaitingScan { needed_range: needed, reply } in served {
             if reply.send(Ok(SharedSnapshot { id, shard_views: attempt.shard_views.overlapping(&needed) })).is_err() {
-                self.release_shared(id);
+                self.release_shared_snapshot(id);
             }
         }
-        self.release_shared(id);
+        self.release_shared_snapshot(id);
     }
 
     fn track_readers(&self, snapshot: TrackedSnapshot) {

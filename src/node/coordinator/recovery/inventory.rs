@@ -74,7 +74,7 @@ impl ClusterInventory {
     pub fn add_response(&mut self, response: Response) {
         match response {
             Response::Inventory(inventory) => self.add(*inventory),
-            Response::Prophet(ProphetReply::Knowledge(knowledge)) => self.knowledge.merge(*knowledge),
+            Response::Prophet(ProphetReply::ClusterKnowledge(knowledge)) => self.knowledge.merge(*knowledge),
             Response::Prophet(ProphetReply::RetryLater(reason)) => self.incomplete_reason = Some(reason),
             _ => {}
         }

@@ -80,7 +80,7 @@ impl RecoveryCoordinator {
             survivors.retain(|member| !lost.contains(&member.name));
             let mut longest = None;
             for member in &survivors {
-                let reason = match self.call_member(member, ProphetRequest::LogEnd).await {
+                let reason = match self.call_member(member, ProphetRequest::LastLogPosition).await {
                     Ok(ProphetReply::LogEnd(end)) => {
                         if longest.is_none_or(|(longest, _)| longest < end) {
                             longest = Some((end, member));
@@ -101,7 +101,7 @@ impl RecoveryCoordinator {
             let Some((_, survivor)) = longest else {
                 return Err(Error::invalid("no member of Prophet would be left, and a recovery needs at least one"));
             };
-            let request = ProphetRequest::CatchUpAndContinueAlone {
+            let request = ProphetRequest::CatchUpAndBecomeSoleMember {
                 lost: lost.to_vec(),
                 knowledge: Box::new(inventory.knowledge),
             };
@@ -120,7 +120,7 @@ impl RecoveryCoordinator {
         let mut lost_members = self.router.address_book().members.clone();
         lost_members.retain(|member| lost.contains(&member.name));
         let responses =
-            join_all(lost_members.iter().map(|member| self.call_member(member, ProphetRequest::LogEnd))).await;
+            join_all(lost_members.iter().map(|member| self.call_member(member, ProphetRequest::LastLogPosition))).await;
         // A node that lost its data directory also responds, but with another reply, because it is no longer a member.
         // It still counts as lost.
         let is_running =

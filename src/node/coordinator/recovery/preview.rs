@@ -21,14 +21,14 @@ pub struct RecoveryPreview {
     pub unresponsive: Vec<StoreInfo>,
     /// The stores that the administrator specified as lost, but that responded. A recovery refuses to treat them as
     /// lost.
-    pub still_running: Vec<StoreInfo>,
+    pub running_stores_declared_lost: Vec<StoreInfo>,
     /// The stores that were specified as lost and whose nodes have quarantined files.
     pub with_quarantined_files: Vec<StoreInfo>,
     /// The whole key space as ascending ranges, each with its shard, if any node knows it, and its predicted outcome.
     pub shards: Vec<(KeyRange, Option<ShardId>, Fate)>,
     /// The ranges whose predicted outcome may still improve, because a surviving replica that lacks their rows may yet
     /// catch up. In ascending order.
-    pub provisional_ranges: Vec<KeyRange>,
+    pub ranges_with_provisional_outcome: Vec<KeyRange>,
     /// The locked keys that may lose an acknowledged write although their shards keep a quorum.
     pub at_risk_keys: AtRiskKeys,
     /// Whether a quorum of Prophet's members survives.
@@ -87,10 +87,10 @@ impl RecoveryPreview {
         RecoveryPreview {
             survivors,
             unresponsive,
-            still_running,
+            running_stores_declared_lost: still_running,
             with_quarantined_files,
             shards,
-            provisional_ranges,
+            ranges_with_provisional_outcome: provisional_ranges,
             at_risk_keys,
             prophet_keeps_quorum,
             user_count,
@@ -187,7 +187,7 @@ impl SurvivingReplicas<'_> {
                 });
                 continue;
             }
-            let (own, merged) = self.split_off_missed_merges(&shard);
+            let (own, merged) = self.partition_by_surviving_data(&shard);
             predictions.extend(self.predict_without_quorum(&own, Some(&shard), &kept));
             // The prediction for the merged keys is not final: a replica's log may still contain the merge, and
             // applying it would give the replica those keys.
@@ -202,7 +202,7 @@ impl SurvivingReplicas<'_> {
     /// Divides the range of `shard` into the leading keys, which some surviving replica of it holds, and the remaining
     /// keys, which all its surviving replicas lack because they missed a merge. The remaining keys are split further at
     /// the boundaries of other shards' replicas.
-    fn split_off_missed_merges(&self, shard: &Shard) -> (KeyRange, Vec<KeyRange>) {
+    fn partition_by_surviving_data(&self, shard: &Shard) -> (KeyRange, Vec<KeyRange>) {
         let own = self.replicas.values().filter_map(|replicas| replicas.get(&shard.id));
         let own: Vec<_> = own.map(|replica| replica.range.clone()).collect();
         let is_unknown = own.is_empty() || shard.peers.iter().any(|peer| self.unresponsive.contains(&peer.store));

@@ -27,7 +27,7 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
 const SHORTAGE_UNREAD_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection's share of the node's memory for responses is that memory divided by this number.
-const SHARE_DIVISOR: usize = 4;
+const CONNECTION_MEMORY_DIVISOR: usize = 4;
 
 /// The unread responses of one connection, and the connection's share of the response memory.
 pub(crate) struct Backlog {
@@ -35,7 +35,7 @@ pub(crate) struct Backlog {
     unread: Mutex<BTreeMap<u64, Instant>>,
     has_unread: Notify,
     /// The connection's share of the response memory. One permit is one byte.
-    share: Arc<Semaphore>,
+    response_memory_permits: Arc<Semaphore>,
     share_bytes: u32,
 }
 
@@ -50,21 +50,21 @@ impl Drop for UnreadGuard {
 
 impl Backlog {
     pub fn new(limits: &Limits) -> Backlog {
-        let share_bytes = u32::try_from(limits.response_bytes / SHARE_DIVISOR).unwrap_or(u32::MAX);
+        let share_bytes = u32::try_from(limits.response_bytes / CONNECTION_MEMORY_DIVISOR).unwrap_or(u32::MAX);
         let share = Arc::new(Semaphore::new(share_bytes as usize));
-        Backlog { unread: Mutex::default(), has_unread: Notify::new(), share, share_bytes }
+        Backlog { unread: Mutex::default(), has_unread: Notify::new(), response_memory_permits: share, share_bytes }
     }
 
     /// Reserves part of the connection's share for a read response, unless that would have to wait. A response larger
     /// than the share takes all of it.
     pub fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        self.share.clone().try_acquire_many_owned(self.permits(bytes)).ok()
+        self.response_memory_permits.clone().try_acquire_many_owned(self.permits(bytes)).ok()
     }
 
     /// Reserves part of the connection's share for a read response, waiting until the client has read enough earlier
     /// responses.
     pub async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
-        self.share.clone().acquire_many_owned(self.permits(bytes)).await.expect("the semaphore is never closed")
+        self.response_memory_permits.clone().acquire_many_owned(self.permits(bytes)).await.expect("the semaphore is never closed")
     }
 
     fn permits(&self, bytes: usize) -> u32 {

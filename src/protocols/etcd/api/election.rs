@@ -53,7 +53,7 @@ struct Candidate {
     written_revision: i64,
     /// Whether it is certain that no earlier call with the same lease was told that this candidate is the leader. That
     /// holds if this call created the candidate's key, or saw it waiting behind another candidate.
-    is_first_to_lead: bool,
+    is_first_election_win: bool,
 }
 
 /// Serves `Lock` or `Campaign`. The wait runs in a separate task, so that the candidate can leave the queue after the
@@ -189,7 +189,7 @@ impl Session {
         let subscription = listener.subscribe(candidates_range(&request.name), 0);
         loop {
             let read = self
-                .park_and_read(&[&subscription], TxnRequest::from_op(read_candidate(&request.name, SORT_ASCEND, 0)))
+                .arm_subscriptions_and_read(&[&subscription], TxnRequest::from_op(read_candidate(&request.name, SORT_ASCEND, 0)))
                 .await?;
             if read.first_kv().is_some() && read.first_kv() != sent.as_ref() {
                 sent = read.first_kv().cloned();
@@ -230,7 +230,7 @@ impl Session {
         Ok(Candidate {
             leader_key,
             written_revision: response.revision(),
-            is_first_to_lead: response.first_kv().is_none(),
+            is_first_election_win: response.first_kv().is_none(),
         })
     }
 
@@ -248,7 +248,7 @@ impl Session {
         query.success.push(get(&leader_key.key));
         loop {
             let subscriptions = Vec::from_iter(predecessor_subscription.iter().chain([&own_subscription]));
-            let read = self.park_and_read(&subscriptions, query.clone()).await?;
+            let read = self.arm_subscriptions_and_read(&subscriptions, query.clone()).await?;
             if !read.succeeded {
                 return Err(Status::SESSION_EXPIRED);
             }
@@ -258,7 +258,7 @@ impl Session {
             };
             // Another candidate is still ahead of this key, so no earlier call with the same lease can have been told
             // that it has won. Such a call may still be waiting, though.
-            candidate.is_first_to_lead = true;
+            candidate.is_first_election_win = true;
             if predecessor_subscription.as_ref().is_some_and(|watched| watched.range == predecessor) {
                 probe!(Etcd, "a candidate for an etcd lock waits");
                 listener.woken().await;
@@ -282,7 +282,7 @@ impl Session {
 
     /// Arms `subscriptions`, so that the next change in their ranges wakes their listener, and then runs `read`.
     /// Retries while the keyspace is unavailable, such as during a failover.
-    async fn park_and_read(&self, subscriptions: &[&Subscription], read: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn arm_subscriptions_and_read(&self, subscriptions: &[&Subscription], read: TxnRequest) -> Result<TxnResponse, Status> {
         loop {
             // Arm the subscriptions before the read, so that no change between the two is missed.
             for subscription in subscriptions {
@@ -297,7 +297,7 @@ impl Session {
 
     /// Deletes the candidate key of a `Lock` or `Campaign` call that has given up, unless a later call with the same
     /// lease has rewritten the key. Retries for as long as the cluster is unavailable.
-    async fn withdraw(&self, Candidate { leader_key, written_revision, is_first_to_lead }: &Candidate) {
+    async fn withdraw(&self, Candidate { leader_key, written_revision, is_first_election_win: is_first_to_lead }: &Candidate) {
         let mut remove = delete(&leader_key.key);
         if !is_first_to_lead {
             // The lock's current holder may have repeated its call, and giving up that second call must not release the

@@ -29,18 +29,18 @@ const STREAMED_BYTES_MAX: usize = 64 << 10;
 const JSON_VALUES_MAX: usize = 1 << 16;
 /// The deadline for receiving a message is extended each time this many bytes arrive, so that a distant client can send
 /// a large one.
-const PROGRESS_BYTES: usize = 64 << 10;
+const DEADLINE_EXTENSION_BYTES: usize = 64 << 10;
 
 /// Reads the request messages of one call from its HTTP body.
 pub(crate) struct RequestReader {
     shared: Arc<SharedResources>,
     body: Body,
     /// The fields of the request message if the client uses JSON, or `None` for gRPC.
-    json: Option<&'static [Field]>,
+    json_schema: Option<&'static [Field]>,
     buffer: BytesMut,
     permits: Vec<Permit<'static>>,
     /// Whether the call has a single request. Only a streaming call may be idle between messages.
-    is_single: bool,
+    has_single_request: bool,
     /// The deadline for the partly received message, and the buffer length at which that deadline is extended.
     receive_deadline: Option<(Instant, usize)>,
 }
@@ -50,10 +50,10 @@ impl RequestReader {
         RequestReader {
             shared,
             body,
-            json,
+            json_schema: json,
             buffer: BytesMut::new(),
             permits: Vec::new(),
-            is_single: false,
+            has_single_request: false,
             receive_deadline: None,
         }
     }
@@ -61,9 +61,9 @@ impl RequestReader {
     /// Reads the only request of the call, and returns it encoded as protobuf. Its memory stays charged until `self` is
     /// dropped.
     pub async fn read_single(&mut self) -> Result<Bytes, Status> {
-        self.is_single = true;
+        self.has_single_request = true;
         let bytes_max = self.shared.limits.message_bytes();
-        let message = match self.json {
+        let message = match self.json_schema {
             Some(fields) => {
                 // Scale the limit, because base64 encodes three bytes as four.
                 while self.fill().await? {
@@ -97,7 +97,7 @@ impl RequestReader {
 
     async fn next_encoded(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Status> {
         loop {
-            let message = match self.json {
+            let message = match self.json_schema {
                 Some(fields) => self.take_json(fields)?,
                 None => grpc::take_message(&mut self.buffer, bytes_max)?,
             };
@@ -118,7 +118,7 @@ impl RequestReader {
     }
 
     fn is_buffer_empty(&self) -> bool {
-        self.buffer.is_empty() || self.json.is_some() && self.buffer.trim_ascii().is_empty()
+        self.buffer.is_empty() || self.json_schema.is_some() && self.buffer.trim_ascii().is_empty()
     }
 
     /// Reads more of the body into the buffer. Returns false at the end of the body.
@@ -146,7 +146,7 @@ impl RequestReader {
     /// Waits for the next frame of the body. A partly received message must be completed, or grow by
     /// [`PROGRESS_BYTES`], within the request timeout.
     async fn wait_for_frame(&mut self) -> Result<Option<Result<Frame<Bytes>, axum_core::Error>>, Status> {
-        if !self.is_single && self.is_buffer_empty() && self.body.size_hint().lower() == 0 {
+        if !self.has_single_request && self.is_buffer_empty() && self.body.size_hint().lower() == 0 {
             return Ok(self.body.frame().await);
         }
         let host = &*self.shared.host;
@@ -154,7 +154,7 @@ impl RequestReader {
         self.receive_deadline.take_if(|(_, extend_at)| length >= *extend_at);
         let (deadline, _) = *self
             .receive_deadline
-            .get_or_insert((host.now() + self.shared.limits.request_timeout, length + PROGRESS_BYTES));
+            .get_or_insert((host.now() + self.shared.limits.request_timeout, length + DEADLINE_EXTENSION_BYTES));
         let timed_out = || Status::unavailable("the request did not arrive in time (limits.request-deadline)");
         host.with_timeout(deadline.since(host.now()), self.body.frame()).await.ok_or_else(timed_out)
     }

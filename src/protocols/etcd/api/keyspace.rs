@@ -39,7 +39,7 @@ impl Keyspace {
 
     /// Starts the background task that keeps the keyspace's cache fresh and its leases expiring, unless it is already
     /// running. The task runs until the node stops.
-    pub fn follow(&self) {
+    pub fn start_cache_follower(&self) {
         self.follower_started.call_once(|| {
             let writer = self.writer.clone();
             let follow = async move {

@@ -82,8 +82,8 @@ impl Layer {
             let Call { keyspace, timeout, command } = decode(message)?;
             match command.filter(|_| !keyspace.contains('\0')) {
                 None => Err(Error::unavailable("the node that handles this keyspace does not support this command")),
-                Some(Command::Url(_)) => Ok(Reply { text: self.members.url.clone(), ..Reply::default() }),
-                Some(Command::Watchers(_)) => Ok(Reply { watchers: self.local_watchers(), ..Reply::default() }),
+                Some(Command::GetClientUrl(_)) => Ok(Reply { text: self.members.url.clone(), ..Reply::default() }),
+                Some(Command::CountWatchers(_)) => Ok(Reply { watchers: self.local_watchers(), ..Reply::default() }),
                 Some(Command::Repair(_)) => {
                     restore::start_repair(&self.shared);
                     Ok(Reply::default())
@@ -106,7 +106,7 @@ impl Layer {
     /// Returns the latest revision of the keyspace of `user` that this node has seen, or zero if it has seen none.
     pub(crate) fn known_revision(&self, user: &str) -> i64 {
         let own = self.keyspace(user);
-        if own.cache().is_replaced() { self.keyspace("") } else { own }
+        if own.cache().is_replaced_by_default_keyspace() { self.keyspace("") } else { own }
             .cache()
             .cached_head()
             .map_or(0, |head| head.revision)
@@ -114,7 +114,7 @@ impl Layer {
 
     /// Waits until the keyspaces are repaired after a restore from volume snapshots. The layer's key range must be
     /// reserved.
-    pub async fn wait_for_repair(&self) -> Result<(), Error> {
+    pub async fn wait_for_repair_after_restore(&self) -> Result<(), Error> {
         restore::wait_for_repair(&self.shared).await
     }
 
@@ -122,12 +122,12 @@ impl Layer {
     pub(crate) async fn session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
         let mut keyspace = self.keyspace(caller.keyspace());
         if keyspace.cache().cached_head().is_none() || !keyspace.has_follower_task() {
-            self.shared.host.reserve_range().await?;
+            self.shared.host.reserve_etcd_key_range().await?;
         }
-        if keyspace.cache().may_be_replaced() {
+        if keyspace.cache().may_be_replaced_by_default() {
             keyspace = Box::pin(self.resolve_unused_keyspace(keyspace)).await?;
         }
-        keyspace.follow();
+        keyspace.start_cache_follower();
         Ok(Session { caller, keyspace, memory_timeout: self.shared.limits.request_timeout })
     }
 
@@ -142,7 +142,7 @@ impl Layer {
             let version = host.leadership_version();
             if version != 0
                 && (version != last_version || host.now() >= next_scan)
-                && self.follow_leases().await.is_ok()
+                && self.start_lease_expiry_tasks().await.is_ok()
             {
                 last_version = version;
                 next_scan = host.now() + LEASE_SCAN_INTERVAL;
@@ -153,14 +153,14 @@ impl Layer {
 
     /// Starts the background task of each keyspace that has a lease, so that its leases expire even if no client
     /// connects.
-    pub async fn follow_leases(&self) -> Result<(), Error> {
+    pub async fn start_lease_expiry_tasks(&self) -> Result<(), Error> {
         let names = self.shared.keyspace_names().await?;
         if !names.is_empty() {
-            self.wait_for_repair().await?;
+            self.wait_for_repair_after_restore().await?;
         }
         for name in names {
             if self.shared.first_key(RowKeys::for_keyspace(&name).leases()).await?.is_some() {
-                self.keyspace(&name).follow();
+                self.keyspace(&name).start_cache_follower();
             }
         }
         Ok(())

@@ -166,7 +166,7 @@ async fn next_page(
         match cursor.next().await {
             Err(error) if is_retryable(&error) && cursor.count > 0 && host.now() < deadline => {
                 if error.is(Cause::NoMemory) {
-                    cache.shared.record_shortage();
+                    cache.shared.record_memory_shortage();
                     free_memory();
                 }
                 host.sleep(RETRY_DELAY).await;

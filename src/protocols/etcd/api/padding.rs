@@ -12,7 +12,7 @@ use crate::format::Status;
 /// are missing.
 static PADDING: [[u8; 2]; 8 << 10] = [[0x18, 1]; 8 << 10];
 /// A three-byte encoding of `more = true`, for padding an odd number of bytes.
-const ODD_PADDING: &[u8] = &[0x18, 0x81, 0];
+const ODD_LENGTH_PADDING: &[u8] = &[0x18, 0x81, 0];
 
 /// An item of the response stream: a chunk of the message, an error, or `None` at the end of the call.
 type Item = Option<Result<Bytes, Status>>;
@@ -21,14 +21,14 @@ type Item = Option<Result<Bytes, Status>>;
 /// at a field boundary.
 pub(super) struct MessagePadder {
     bytes: usize,
-    unsent: usize,
+    unsent_bytes: usize,
     failure: Option<Status>,
 }
 
 impl MessagePadder {
     /// Returns a padder for a framed message that is `bytes` long.
     pub fn new(bytes: usize) -> MessagePadder {
-        MessagePadder { bytes, unsent: bytes, failure: None }
+        MessagePadder { bytes, unsent_bytes: bytes, failure: None }
     }
 
     /// Polls the next item of the response. If the stream has failed, first pads the rest of the message and then
@@ -38,21 +38,21 @@ impl MessagePadder {
             self.failure = match ready!(poll_list()) {
                 Some(Ok(chunk)) => return Poll::Ready(self.send(chunk)),
                 Some(Err(status)) => Some(status),
-                None if self.unsent == 0 => return Poll::Ready(None),
+                None if self.unsent_bytes == 0 => return Poll::Ready(None),
                 // The task that produces the response was dropped before it finished. Report an error, because a padded
                 // message must never pass as a valid response.
                 None => Some(Status::STOPPED),
             };
         }
-        if self.unsent == 0 || self.unsent == self.bytes {
+        if self.unsent_bytes == 0 || self.unsent_bytes == self.bytes {
             return Poll::Ready(self.failure.clone().map(Err));
         }
-        let fields = if self.unsent.is_multiple_of(2) { PADDING.as_flattened() } else { ODD_PADDING };
-        Poll::Ready(self.send(Bytes::from_static(&fields[..fields.len().min(self.unsent)])))
+        let fields = if self.unsent_bytes.is_multiple_of(2) { PADDING.as_flattened() } else { ODD_LENGTH_PADDING };
+        Poll::Ready(self.send(Bytes::from_static(&fields[..fields.len().min(self.unsent_bytes)])))
     }
 
     fn send(&mut self, chunk: Bytes) -> Item {
-        self.unsent -= chunk.len();
+        self.unsent_bytes -= chunk.len();
         Some(Ok(chunk))
     }
 }

@@ -98,7 +98,7 @@ impl Session {
     /// deletion.
     pub fn revoke_command(&self, id: i64) -> Command {
         match self.writable_prefixes() {
-            Some(prefixes) => Command::LimitedRevoke(LimitedRevoke { id, prefixes }),
+            Some(prefixes) => Command::RevokeLeaseWithinPrefixes(LimitedRevoke { id, prefixes }),
             None => Command::Revoke(id),
         }
     }

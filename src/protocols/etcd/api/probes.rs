@@ -46,6 +46,6 @@ pub(crate) async fn handle_probe(layer: &Layer, uri: &Uri) -> Result<(StatusCode
 pub(crate) async fn require_serving(shared: &SharedResources) -> Result<(), Status> {
     shared.host.readiness().await?;
     shared.host.require_registered()?;
-    shared.storage.get(rows::default_owner_key()).await?;
+    shared.storage.get(rows::default_keyspace_owner_key()).await?;
     Ok(())
 }

@@ -60,12 +60,12 @@ impl Layer {
     pub fn local_report(&self) -> Vec<KeyspaceReport> {
         let mut reports = Vec::new();
         for keyspace in self.all_keyspaces() {
-            let Some(head) = keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced()) else {
+            let Some(head) = keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced_by_default_keyspace()) else {
                 continue;
             };
             let name = keyspace.cache().name.clone();
             let watchers = keyspace.cache().subscriptions().count() as u64;
-            let is_here = keyspace.writer().has_sequencer() && head.node == self.shared.host.identity().1;
+            let is_here = keyspace.writer().has_sequencer() && head.node == self.shared.host.cluster_and_node_id().1;
             let (sizes, sequencer) =
                 if is_here { (self.meter(&name).last(), self.node_name(head.node)) } else { (None, None) };
             reports.push(KeyspaceReport { name, head, sizes, watchers, sequencer });
@@ -81,8 +81,8 @@ impl Layer {
         let host = &self.shared.host;
         let mut all = self.local_watchers();
         let mut others = host.nodes();
-        others.retain(|node| node.id != host.identity().1);
-        let call = Call { command: Some(Command::Watchers(Empty {})), ..Call::default() }.encode_to_vec();
+        others.retain(|node| node.id != host.cluster_and_node_id().1);
+        let call = Call { command: Some(Command::CountWatchers(Empty {})), ..Call::default() }.encode_to_vec();
         let calls =
             others.iter().map(|node| host.call(node.id, call.clone().into(), host.scale_timeout(WATCHERS_TIMEOUT)));
         for reply in join_all(calls).await.into_iter().flatten().flat_map(Reply::decode_outcome) {

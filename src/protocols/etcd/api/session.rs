@@ -29,7 +29,7 @@ impl Session {
     /// Fails if the session's user has been removed or changed, or has been given another keyspace. Streams must then
     /// end.
     pub fn require_valid_login(&self) -> Result<(), Status> {
-        if self.cache().is_replaced() {
+        if self.cache().is_replaced_by_default_keyspace() {
             return Err(KeyspaceCache::replaced_error().into());
         }
         if self.caller.is_still_valid() { Ok(()) } else { Err(Status::INVALID_TOKEN) }

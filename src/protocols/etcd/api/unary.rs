@@ -62,7 +62,7 @@ impl Session {
                     if error.is(Cause::NoMemory)
                         && host.now() < *deadline.get_or_insert(host.now() + self.memory_timeout) =>
                 {
-                    self.cache().shared.record_shortage();
+                    self.cache().shared.record_memory_shortage();
                     host.sleep(MEMORY_RETRY_DELAY).await;
                 }
                 outcome => return outcome,

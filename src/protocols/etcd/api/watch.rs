@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use super::{inbound::RequestReader, outbound::ResponseSender, session::Session};
 use crate::{
     format::{Status, proto::WatchRequest},
-    watch::{NextRound, WatchStream},
+    watch::{NextRoundTiming, WatchStream},
 };
 
 /// The interval at which an idle watch stream wakes up to send any progress notifications that are due.
@@ -38,9 +38,9 @@ pub(crate) async fn serve(session: &Session, mut requests: RequestReader, out: &
         }
         let work = async {
             match next {
-                NextRound::Now => host.yield_now().await,
-                NextRound::AfterDelay => host.sleep(RETRY_DELAY).await,
-                NextRound::WhenWoken => stream.woken().await,
+                NextRoundTiming::Immediately => host.yield_now().await,
+                NextRoundTiming::AfterDelay => host.sleep(RETRY_DELAY).await,
+                NextRoundTiming::WhenWoken => stream.woken().await,
             }
         };
         tokio::select! {

@@ -44,10 +44,10 @@ pub(crate) enum Command {
     /// Ensures that a sequencer (the task that orders a keyspace's writes) is running, and long-polls for a revision
     /// after the given one.
     #[prost(int64, tag = 10)]
-    Follow(i64),
+    PollForRevisionAfter(i64),
     /// Requests the URL at which a node serves etcd clients. Any node can respond.
     #[prost(message, tag = 11)]
-    Url(Empty),
+    GetClientUrl(Empty),
     /// A single put, wrapped in a transaction. Unlike `Txn`, it reports a missing lease before a missing key, as etcd's
     /// `Put` does.
     #[prost(message, tag = 12)]
@@ -58,7 +58,7 @@ pub(crate) enum Command {
     Resign(u64),
     /// Requests a node's number of watchers per keyspace. Any node can respond.
     #[prost(message, tag = 14)]
-    Watchers(Empty),
+    CountWatchers(Empty),
     /// A batch of client writes that another node has forwarded.
     #[prost(message, tag = 15)]
     Writes(Writes),
@@ -68,7 +68,7 @@ pub(crate) enum Command {
     /// Revokes a lease for a user who is limited to key prefixes. Requires
     /// [`matrixkv_base::types::ClusterVersion::SAFE_DEFAULTS`].
     #[prost(message, tag = 17)]
-    LimitedRevoke(LimitedRevoke),
+    RevokeLeaseWithinPrefixes(LimitedRevoke),
 }
 
 /// A request to revoke a lease, which fails if any attached key lies outside all of the prefixes.
@@ -103,7 +103,7 @@ impl Command {
     pub fn only_deletes(&self) -> bool {
         match self {
             Command::Txn(txn) => !txn.any_op(|op| matches!(op, Op::Put(_))),
-            command => matches!(command, Command::Revoke(_) | Command::LimitedRevoke(_)),
+            command => matches!(command, Command::Revoke(_) | Command::RevokeLeaseWithinPrefixes(_)),
         }
     }
 
@@ -111,7 +111,7 @@ impl Command {
     pub fn may_append_events(&self) -> bool {
         matches!(
             self,
-            Command::Txn(_) | Command::Put(_) | Command::Revoke(_) | Command::LimitedRevoke(_) | Command::Writes(_)
+            Command::Txn(_) | Command::Put(_) | Command::Revoke(_) | Command::RevokeLeaseWithinPrefixes(_) | Command::Writes(_)
         )
     }
 }

@@ -32,7 +32,7 @@ pub enum Cause {
     /// No sequencer (the task that orders a keyspace's writes) runs on the node, and the node may not start one.
     NoLeader,
     /// A restore, an import or a deletion of the keyspace is in progress.
-    Closed,
+    KeyspaceClosed,
     /// The sequencer (the task that orders a keyspace's writes) is occupied with a long-running batch of writes.
     Busy,
     /// Another sequencer (the task that orders a keyspace's writes) or an admin tool has taken over the keyspace.
@@ -74,7 +74,7 @@ const STATUSES: [(Cause, Status); 13] = [
     (Cause::NoSpace, Status::NO_SPACE),
     (Cause::NoMemory, Status::TOO_MANY_REQUESTS),
     (Cause::NoLeader, Status::NO_LEADER),
-    (Cause::Closed, Status::CLOSED),
+    (Cause::KeyspaceClosed, Status::CLOSED),
     (Cause::Busy, Status::BUSY),
     (Cause::Deposed, Status::DEPOSED),
 ];
@@ -119,7 +119,7 @@ impl Error {
 
     /// Returns whether a retry, possibly on another node, may succeed.
     pub fn is_transient(&self) -> bool {
-        matches!(self.cause, Cause::NoLeader | Cause::Closed | Cause::Busy | Cause::Deposed | Cause::Unavailable)
+        matches!(self.cause, Cause::NoLeader | Cause::KeyspaceClosed | Cause::Busy | Cause::Deposed | Cause::Unavailable)
     }
 
     /// Converts the status in another node's reply back into an error. Released versions send only a status, so the

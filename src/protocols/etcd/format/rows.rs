@@ -19,7 +19,7 @@
 use bytes::{BufMut, Bytes};
 use matrixkv_base::types::KeyRange;
 pub use matrixkv_base::types::reserved::{
-    RESERVATION_VALUE, RESERVED, default_owner_key, is_reserved_key, keyspaces_range,
+    RESERVATION_VALUE, RESERVED, default_keyspace_owner_key, is_reserved_key, keyspaces_range,
 };
 use prost::Message;
 
@@ -131,7 +131,7 @@ impl Head {
 
     /// Returns `self`, or fails with [`Cause::Closed`] if an admin tool has closed the keyspace.
     pub(crate) fn ensure_open(self) -> Result<Head, Error> {
-        if self.is_closed { Err(Cause::Closed.into()) } else { Ok(self) }
+        if self.is_closed { Err(Cause::KeyspaceClosed.into()) } else { Ok(self) }
     }
 
     /// Returns whether the two heads cannot belong to the same commit history, because one has a higher revision
@@ -266,18 +266,18 @@ impl RowKeys {
     }
 
     /// Returns the key of the row that holds the current contents of `key`.
-    pub fn current(&self, key: &[u8]) -> Bytes {
+    pub fn current_value_key(&self, key: &[u8]) -> Bytes {
         self.key(b'k', &[], key)
     }
 
     /// Returns the key range of the per-key rows for the client keys in `range`.
     pub(crate) fn current_range(&self, range: &KeyRange) -> KeyRange {
         let end = if range.end.is_empty() {
-            KeyRange::of_prefix(&self.current(&[])).end
+            KeyRange::of_prefix(&self.current_value_key(&[])).end
         } else {
-            self.current(&range.end).into()
+            self.current_value_key(&range.end).into()
         };
-        KeyRange { start: self.current(&range.start).into(), end }
+        KeyRange { start: self.current_value_key(&range.start).into(), end }
     }
 
     /// Returns the key of the log row that ends at `revision`.
@@ -330,7 +330,7 @@ impl RowKeys {
 
     /// Returns the key of the [staged part](LogRow::parts) `number` of a commit attempt. `revision` and `commits` are
     /// those of the head (the keyspace's metadata row) on which the attempt is based.
-    pub fn part(&self, revision: i64, commits: u64, number: usize) -> Bytes {
+    pub fn staged_part_key(&self, revision: i64, commits: u64, number: usize) -> Bytes {
         self.key(b'p', &[revision as u64, commits, number as u64], &[])
     }
 }

@@ -13,7 +13,7 @@ const PART_BYTES: Threshold<usize> = threshold!("etcd-part-bytes", 2 << 20);
 /// The maximum number of rows in one page of a scan.
 pub(crate) const PAGE_ROWS: Threshold<usize> = threshold!("etcd-page-rows", 1000);
 /// The maximum size of the latest log rows that a node caches in memory, summed over all keyspaces.
-const TAIL_BYTES: Threshold<usize> = threshold!("etcd-tail-bytes", 32 << 20);
+const LOG_TAIL_CACHE_BYTES: Threshold<usize> = threshold!("etcd-tail-bytes", 32 << 20);
 /// etcd's default limit for the size of a write request.
 pub const REQUEST_BYTES: usize = 3 << 19;
 /// An upper bound for the size of an encoded event, excluding its keys and values.
@@ -70,8 +70,8 @@ impl Limits {
             key_bytes: limits.key_bytes_max,
             request_bytes: REQUEST_BYTES.min((row_bytes / 2).saturating_sub(EVENT_OVERHEAD)),
             part_bytes: PART_BYTES.get().min(row_bytes / 2).min(memory / 64),
-            tail_bytes: TAIL_BYTES.get().min(memory / 16),
-            cache_bytes: TAIL_BYTES.get().min(memory / 32),
+            tail_bytes: LOG_TAIL_CACHE_BYTES.get().min(memory / 16),
+            cache_bytes: LOG_TAIL_CACHE_BYTES.get().min(memory / 32),
             // Let deletions use a sixteenth of `limits.disk-reserve`. Even with their copies in the raft log and the
             // WAL, that stays well below half of the disk reserve, beyond which a compaction would be rejected too.
             disk_reserve_bytes: usize::try_from(limits.disk_reserve / 16).unwrap_or(usize::MAX),

@@ -64,16 +64,16 @@ pub trait Host: Send + Sync + 'static {
     /// to its shard. Returns `None` if the shard's route is unknown.
     fn recovery_count(&self, key: &[u8]) -> Option<u64>;
     /// Returns whether the layer's key range is reserved. Until it is, keys in that range belong to other clients.
-    fn is_reserved(&self) -> Pending<'_, bool>;
+    fn is_key_range_reserved(&self) -> Pending<'_, bool>;
     /// Reserves the layer's key range permanently. Fails if the cluster version is too old, or if the range contains
     /// keys.
-    fn reserve_range(&self) -> Pending<'_, ()>;
+    fn reserve_etcd_key_range(&self) -> Pending<'_, ()>;
     /// Returns the ids of the nodes whose full disks block writes to a shard of the layer, based on their last
     /// heartbeats.
     fn full_nodes(&self) -> Vec<u64>;
 
     /// Returns the cluster id and this node's id.
-    fn identity(&self) -> (u64, u64);
+    fn cluster_and_node_id(&self) -> (u64, u64);
     /// Returns the nodes of the cluster.
     fn nodes(&self) -> Vec<Node>;
     /// Returns the id of the node believed to lead the shard of `key`. `failures` is the number of wrong guesses so

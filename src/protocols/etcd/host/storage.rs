@@ -36,7 +36,7 @@ pub enum ScanQueue {
     /// is usually cheap.
     Bypass,
     /// The queue for the node's background work, such as committing and applying writes.
-    Node,
+    Background,
     /// The queue for the clients of the keyspace with the given number.
     Clients(u64),
 }
@@ -44,7 +44,7 @@ pub enum ScanQueue {
 impl Scan {
     /// Returns a scan for keys and values, in the queue for the node's own work.
     pub(crate) fn values(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
-        Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: ScanQueue::Node }
+        Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: ScanQueue::Background }
     }
 
     /// Returns a scan for keys only, in the queue for the node's own work.
@@ -84,8 +84,8 @@ pub trait Storage: Send + Sync + 'static {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum SpacePolicy {
     /// Only the free space beyond `limits.disk-reserve`.
-    Free,
+    OutsideReserve,
     /// The free space and half of `limits.disk-reserve`. Used for writes that eventually free space: deletions, and
     /// everything that a compaction depends on.
-    Reserve,
+    MayUseReserve,
 }

@@ -29,7 +29,7 @@ pub(super) struct AppliedSpan {
     /// How recently the local replica must have served a linearizable read.
     pub freshness: Freshness,
     /// The oldest usable applied revision, which the node saw at [`Freshness::required`].
-    pub oldest: i64,
+    pub oldest_revision: i64,
 }
 
 impl AppliedHistory {
@@ -47,7 +47,7 @@ impl AppliedHistory {
     /// metadata row) has been read.
     pub fn span(&self) -> Option<AppliedSpan> {
         let (required, oldest) = *self.0.front()?;
-        Some(AppliedSpan { freshness: Freshness { required, preferred: self.0.back()?.0 }, oldest })
+        Some(AppliedSpan { freshness: Freshness { last_read_required_after: required, preferred: self.0.back()?.0 }, oldest_revision: oldest })
     }
 
     /// Returns the newest applied revision that the node saw before `time`, unless it has been dropped.

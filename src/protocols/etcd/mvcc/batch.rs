@@ -14,7 +14,7 @@ use crate::format::{
 
 /// The number of key bytes kept in the key bounds of a [staged part](LogRow::parts). Truncating keys lets one log row
 /// list thousands of parts.
-const BOUND_BYTES: usize = 64;
+const TRUNCATED_KEY_BOUND_BYTES: usize = 64;
 
 /// A decoded log row or [staged part](LogRow::parts), with an index of its events by key.
 pub(crate) struct LogBatch {
@@ -87,7 +87,7 @@ impl PartBounds {
     pub(crate) fn from_events(events: &[Event]) -> PartBounds {
         let keys = || events.iter().map(|event| &event.key_value().key[..]);
         let short = |key: Option<&[u8]>| {
-            key.expect("a part has at least one event").iter().take(BOUND_BYTES).copied().collect()
+            key.expect("a part has at least one event").iter().take(TRUNCATED_KEY_BOUND_BYTES).copied().collect()
         };
         let (start, last): (Vec<u8>, Vec<u8>) = (short(keys().min()), short(keys().max()));
         PartBounds { start, end: KeyRange::of_prefix(&last).end }

@@ -15,7 +15,7 @@ use crate::format::proto::KeyValue;
 /// The memory of an entry in addition to its key and value: its share of the B-tree, and the allocation headers.
 const ENTRY_OVERHEAD: usize = 256;
 /// An entry may take at most the cache size divided by this number, so that one large value cannot evict all others.
-const ENTRY_SIZE_DIVISOR: usize = 8;
+const CACHE_TO_ENTRY_SIZE_RATIO: usize = 8;
 
 #[derive(Default)]
 pub(crate) struct KeyCache {
@@ -52,7 +52,7 @@ impl KeyCache {
 
     /// Caches `kv`, which must be the contents of its key as of the newest log row that this node has cached.
     pub fn insert(&mut self, kv: &KeyValue, bytes_max: usize) {
-        if bytes_of(kv) > bytes_max / ENTRY_SIZE_DIVISOR {
+        if bytes_of(kv) > bytes_max / CACHE_TO_ENTRY_SIZE_RATIO {
             return self.remove(&kv.key);
         }
         // Copy the key and the value, because a slice would keep its whole source buffer alive.

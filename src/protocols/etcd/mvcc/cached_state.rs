@@ -40,10 +40,10 @@ pub(super) struct CachedState {
 pub(super) enum Lineage {
     /// The head (the keyspace's metadata row) belongs to the same commit history, though it may be older than the
     /// cached one.
-    Same,
+    SameHistory,
     /// The head (the keyspace's metadata row) starts a new history, after an admin tool or a recovery, or it is the
     /// first head that the node has read.
-    New,
+    NewHistory,
     /// The keyspace's contents were replaced while the head (its metadata row) was being read, so that head must be
     /// ignored.
     Outdated,
@@ -62,7 +62,7 @@ impl CachedState {
         self.confirmed_at
     }
 
-    fn confirm(&mut self, now: Instant) {
+    fn mark_up_to_date(&mut self, now: Instant) {
         self.confirmed_at = now;
         self.pending_read_since = None;
     }
@@ -84,7 +84,7 @@ impl CachedState {
 
     /// Determines how `head` relates to the cached head. `before` is the head that was cached when the read of `head`
     /// began.
-    pub fn lineage(&self, before: Option<&Head>, head: &Head) -> Lineage {
+    pub fn relation_to_cached_head(&self, before: Option<&Head>, head: &Head) -> Lineage {
         let generation = |head: Option<&Head>| head.map(|head| head.generation);
         if generation(self.head()) != generation(before) {
             return Lineage::Outdated;
@@ -96,9 +96,9 @@ impl CachedState {
         // this check, the node's watch subscriptions would stay at a revision beyond the keyspace's, and its watch
         // streams would spin instead of sleeping.
         if follows && !self.head().is_some_and(|cached| cached.contradicts(head)) {
-            Lineage::Same
+            Lineage::SameHistory
         } else {
-            Lineage::New
+            Lineage::NewHistory
         }
     }
 
@@ -109,7 +109,7 @@ impl CachedState {
         self.applied_history = AppliedHistory::default();
         self.applied_history.add(head.applied, self.tail.start(), now);
         self.clear_history();
-        self.confirm(now);
+        self.mark_up_to_date(now);
     }
 
     /// Updates the cache with a head (the keyspace's metadata row) from the same commit history, and with the log rows
@@ -127,7 +127,7 @@ impl CachedState {
             self.tail = LogTail::starting_after(head.applied);
         }
         self.applied_history.add(cached.applied, self.tail.start(), now);
-        self.confirm(now);
+        self.mark_up_to_date(now);
     }
 
     /// Frees the cache of older log rows if no reader has used it recently.

@@ -9,7 +9,7 @@ use std::{
 use matrixkv_base::types::KeyRange;
 
 /// The maximum number of key counts that a node caches per keyspace.
-const COUNTS_MAX: usize = 64;
+const CACHED_KEY_COUNTS_MAX: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct CountCache(Mutex<VecDeque<RangeCount>>);
@@ -18,7 +18,7 @@ pub(crate) struct CountCache(Mutex<VecDeque<RangeCount>>);
 #[derive(Clone)]
 pub(crate) struct RangeCount {
     /// The keyspace's generation and the revision at which the keys were counted.
-    pub version: (u64, i64),
+    pub generation_and_revision: (u64, i64),
     pub range: KeyRange,
     pub keys: i64,
 }
@@ -32,14 +32,14 @@ impl CountCache {
     /// start.
     pub fn nearest(&self, version: (u64, i64), range: &KeyRange) -> Option<RangeCount> {
         let fits = |count: &&RangeCount| {
-            count.version == version && count.range.end == range.end && count.range.start <= range.start
+            count.generation_and_revision == version && count.range.end == range.end && count.range.start <= range.start
         };
         self.lock().iter().filter(fits).max_by_key(|count| &count.range.start).cloned()
     }
 
     pub fn add(&self, count: RangeCount) {
         let mut counts = self.lock();
-        counts.truncate(COUNTS_MAX - 1);
+        counts.truncate(CACHED_KEY_COUNTS_MAX - 1);
         counts.push_front(count);
     }
 }

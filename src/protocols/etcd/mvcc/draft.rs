@@ -26,11 +26,11 @@ const CONCURRENT_READS_MAX: usize = 512;
 pub(crate) struct Draft<'a> {
     pub view: View<'a>,
     /// The number of uncommitted revisions that are complete, which excludes one that is still in progress.
-    revisions: i64,
+    completed_revision_count: i64,
     /// Whether the next revision is in progress, that is, already has an event.
     is_revision_open: bool,
     /// The contents of the keys that were changed or prefetched. They take precedence over `deleted`.
-    overrides: Changes,
+    changed_or_prefetched_keys: Changes,
     /// The key ranges that uncommitted requests have deleted.
     deleted: Vec<KeyRange>,
     /// The draft's events that are still in memory. They come after the events already written to the rows in `parts`.
@@ -38,7 +38,7 @@ pub(crate) struct Draft<'a> {
     event_bytes: usize,
     /// The key bounds of each *staged part*: a row with events that were written ahead of the commit, because they do
     /// not fit into one log row.
-    parts: Vec<PartBounds>,
+    staged_part_bounds: Vec<PartBounds>,
     /// The number of concurrent reads that the next [`Self::get_batch`] starts.
     concurrent_reads: usize,
 }
@@ -48,20 +48,20 @@ impl<'a> Draft<'a> {
         let (overrides, deleted, events, parts) = Default::default();
         Draft {
             view,
-            revisions: 0,
+            completed_revision_count: 0,
             is_revision_open: false,
-            overrides,
+            changed_or_prefetched_keys: overrides,
             deleted,
             events,
             event_bytes: 0,
-            parts,
+            staged_part_bounds: parts,
             concurrent_reads: CONCURRENT_READS_MAX,
         }
     }
 
     /// Returns the revision that reads of the draft see, counting a revision that is still in progress.
     pub async fn revision(&self) -> Result<i64, Error> {
-        Ok(self.view.head().await?.revision + self.revisions + i64::from(self.is_revision_open))
+        Ok(self.view.head().await?.revision + self.completed_revision_count + i64::from(self.is_revision_open))
     }
 
     /// Returns whether the request being evaluated has already made a change. If that request then fails, all
@@ -72,35 +72,35 @@ impl<'a> Draft<'a> {
 
     /// Completes the current revision, if it has events, so that the next change starts a new one.
     pub fn end_revision(&mut self) {
-        self.revisions += i64::from(mem::take(&mut self.is_revision_open));
+        self.completed_revision_count += i64::from(mem::take(&mut self.is_revision_open));
     }
 
     pub fn has_revisions(&self) -> bool {
-        self.revisions > 0
+        self.completed_revision_count > 0
     }
 
     /// Returns whether the draft has outgrown one log row, and so may have written some of its events to storage in
     /// separate [part rows](LogRow::parts).
-    pub fn has_parts(&self) -> bool {
-        !self.parts.is_empty()
+    pub fn has_staged_part_rows(&self) -> bool {
+        !self.staged_part_bounds.is_empty()
     }
 
     /// Returns whether further requests must wait for the next commit. The threshold leaves enough room that the events
     /// of one more ordinary request still fit into the commit's log row.
     pub fn is_full(&self) -> bool {
-        self.has_parts() || self.event_bytes > self.view.cache.limits().part_bytes / 2
+        self.has_staged_part_rows() || self.event_bytes > self.view.cache.limits().part_bytes / 2
     }
 
     /// Converts the draft into a log row, or returns `None` if it has no revisions.
     pub async fn into_row(self) -> Result<Option<LogRow>, Error> {
         assert!(!self.is_revision_open, "cannot commit while a revision is in progress");
         let (after, commits) = self.view.head().await.map(|head| (head.revision, head.commits))?;
-        let Draft { revisions, events, parts, .. } = self;
+        let Draft { completed_revision_count: revisions, events, staged_part_bounds: parts, .. } = self;
         Ok((revisions > 0).then_some(LogRow { after, last: after + revisions, events, parts, commits }))
     }
 
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Error> {
-        match self.overrides.get(key) {
+        match self.changed_or_prefetched_keys.get(key) {
             Some(known) => Ok(known.clone()),
             None if self.is_deleted(key) => Ok(None),
             None => self.view.get(key).await,
@@ -139,7 +139,7 @@ impl<'a> Draft<'a> {
             let found = self.get_batch(keys).await?;
             bytes += found.iter().flatten().map(|kv| kv.value.len()).sum::<usize>();
             let (read, rest) = keys.split_at(found.len());
-            self.overrides.extend(read.iter().cloned().zip(found));
+            self.changed_or_prefetched_keys.extend(read.iter().cloned().zip(found));
             keys = rest;
         }
         Ok(())
@@ -156,7 +156,7 @@ impl<'a> Draft<'a> {
             page.kvs.retain(|kv| !self.is_deleted(&kv.key));
             let end = page.next.as_deref().unwrap_or(&range.end);
             let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
-            let known = self.overrides.range::<[u8], _>((Bound::Included(&range.start[..]), end));
+            let known = self.changed_or_prefetched_keys.range::<[u8], _>((Bound::Included(&range.start[..]), end));
             let changes = known.map(|(key, kv)| (key.clone(), kv.clone())).collect();
             page.apply_changes(changes);
         }
@@ -170,7 +170,7 @@ impl<'a> Draft<'a> {
         let (create_revision, version) =
             before.as_ref().map_or((mod_revision, 0), |kv| (kv.create_revision, kv.version));
         let kv = KeyValue { key: key.clone(), create_revision, mod_revision, version: version + 1, value, lease };
-        self.overrides.insert(key, Some(kv.clone()));
+        self.changed_or_prefetched_keys.insert(key, Some(kv.clone()));
         self.push(Event { kind: PUT, kv: Some(kv), prev_kv: before }).await
     }
 
@@ -187,7 +187,7 @@ impl<'a> Draft<'a> {
             let Page { kvs, next } = self.page(&part, spec, None).await?;
             for kv in kvs {
                 visit(&kv)?;
-                if let Some(known) = self.overrides.get_mut(&kv.key) {
+                if let Some(known) = self.changed_or_prefetched_keys.get_mut(&kv.key) {
                     *known = None;
                 }
                 self.push_deletion(kv).await?;
@@ -202,8 +202,8 @@ impl<'a> Draft<'a> {
     pub async fn delete_leased(&mut self, kv: KeyValue) -> Result<(), Error> {
         // Record the deletion for later requests of the same commit. Skip that once the commit has outgrown one log
         // row, because it then accepts no further request that could read the key.
-        if !self.has_parts() {
-            self.overrides.insert(kv.key.clone(), None);
+        if !self.has_staged_part_rows() {
+            self.changed_or_prefetched_keys.insert(kv.key.clone(), None);
         }
         self.push_deletion(kv).await
     }
@@ -231,8 +231,8 @@ impl<'a> Draft<'a> {
         probe!(Etcd, "a large etcd revision is staged in parts");
         let cache = self.view.cache;
         let head = self.view.head().await?;
-        let key = cache.rows.part(head.revision, head.commits, self.parts.len());
-        self.parts.push(PartBounds::from_events(&self.events));
+        let key = cache.rows.staged_part_key(head.revision, head.commits, self.staged_part_bounds.len());
+        self.staged_part_bounds.push(PartBounds::from_events(&self.events));
         self.event_bytes = 0;
         let part = LogRow { events: mem::take(&mut self.events), ..LogRow::default() };
         cache.write_fenced(head.sequencer, vec![(key, Edit::Put(part.encode_to_vec().into()))]).await?;
@@ -242,6 +242,6 @@ impl<'a> Draft<'a> {
 
     /// Returns the existing keys that the draft has put or prefetched.
     pub(super) fn overridden_keys(&self) -> impl Iterator<Item = &KeyValue> {
-        self.overrides.values().flatten()
+        self.changed_or_prefetched_keys.values().flatten()
     }
 }

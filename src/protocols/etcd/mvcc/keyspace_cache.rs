@@ -51,7 +51,7 @@ pub(crate) struct KeyspaceCache {
     pub rows: RowKeys,
     state: Mutex<CachedState>,
     /// Notified when this node learns of a later revision of the keyspace, or that its contents were replaced.
-    advanced: Notify,
+    revision_advanced: Notify,
     head_reads_started: AtomicU64,
     /// The sequence number and the result of the last read of the head (the keyspace's metadata row) by
     /// [`Self::sync_head`].
@@ -68,7 +68,7 @@ impl KeyspaceCache {
             name: name.to_owned(),
             rows: RowKeys::for_keyspace(name),
             state: Mutex::new(CachedState::new(shared.host.now())),
-            advanced: Notify::new(),
+            revision_advanced: Notify::new(),
             head_reads_started: AtomicU64::new(0),
             last_head_read: AsyncMutex::new((0, Ok(Head::empty()))),
             subscriptions: Subscriptions::default(),
@@ -119,14 +119,14 @@ impl KeyspaceCache {
 
     /// Returns whether this keyspace is unused, or not known to be used. `ctl etcd give` can assign the default
     /// keyspace to the user of an unused keyspace, and may already have done so.
-    pub fn may_be_replaced(&self) -> bool {
+    pub fn may_be_replaced_by_default(&self) -> bool {
         !self.name.is_empty() && self.lock().head().is_none_or(Head::is_unused)
     }
 
     /// Returns whether this node knows that `ctl etcd give` has assigned the default keyspace to this keyspace's user,
     /// so that this keyspace is no longer served.
-    pub fn is_replaced(&self) -> bool {
-        self.shared.default_owner().is_some_and(|owner| *owner == self.name) && self.may_be_replaced()
+    pub fn is_replaced_by_default_keyspace(&self) -> bool {
+        self.shared.default_owner().is_some_and(|owner| *owner == self.name) && self.may_be_replaced_by_default()
     }
 
     /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced) by the default keyspace.
@@ -168,28 +168,28 @@ impl KeyspaceCache {
         let has_advanced = state.head().is_some_and(|cached| cached.revision < head.revision);
         // Wake the watch subscriptions while holding the lock, so that a watch stream which sees the new revision also
         // finds its affected watchers woken.
-        let lineage = state.lineage(before, head);
+        let lineage = state.relation_to_cached_head(before, head);
         match lineage {
             Lineage::Outdated => return,
-            Lineage::New => {
+            Lineage::NewHistory => {
                 self.subscriptions.restart(head.revision);
                 state.reset(head, now);
             }
-            Lineage::Same => {
+            Lineage::SameHistory => {
                 self.subscriptions.advance(head.revision, &batches);
                 state.advance(head, batches, size, now);
             }
         }
         drop(state);
-        if has_advanced || lineage == Lineage::New {
-            self.advanced.notify_waiters();
+        if has_advanced || lineage == Lineage::NewHistory {
+            self.revision_advanced.notify_waiters();
         }
     }
 
     /// Waits up to `timeout` until this node learns of a revision after `revision`, or that the keyspace's contents
     /// were replaced.
     pub async fn wait_for_revision_after(&self, revision: i64, timeout: Duration) {
-        let advanced = self.advanced.notified();
+        let advanced = self.revision_advanced.notified();
         if self.cached_head().is_none_or(|head| head.revision <= revision) {
             self.host().with_timeout(timeout, advanced).await;
         }
@@ -353,19 +353,19 @@ impl KeyspaceCache {
     /// Returns the [staged part](crate::format::rows::LogRow::parts) `number` of the large commit `batch`, from the
     /// cache or from the cluster.
     pub async fn read_part(&self, batch: &LogBatch, number: usize) -> Result<Arc<LogBatch>, Error> {
-        let key = self.rows.part(batch.row.after, batch.row.commits, number);
+        let key = self.rows.staged_part_key(batch.row.after, batch.row.commits, number);
         let _reading = self.read_queues.acquire_log_read().await;
         let epoch = {
             let (now, mut state) = (self.host().now(), self.lock());
             state.history.used_at = now;
-            match state.history.part(&key) {
+            match state.history.staged_part(&key) {
                 Some(part) => return Ok(part),
                 None => state.history.epoch,
             }
         };
         let part = LogBatch::decode(self.storage().get(key.clone()).await?.ok_or(Cause::Compacted)?)?;
         let bytes_max = self.tail_bytes() / 4;
-        self.lock().history.add_part(epoch, key, part.clone(), bytes_max);
+        self.lock().history.add_staged_part(epoch, key, part.clone(), bytes_max);
         Ok(part)
     }
 
@@ -406,7 +406,7 @@ impl KeyspaceCache {
     /// tool. The writes may still take effect after an error, so they must be harmless at any later time before such a
     /// takeover.
     pub async fn write_fenced(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Error> {
-        match self.storage().transact(self.fenced_program(sequencer, writes), SpacePolicy::Free).await {
+        match self.storage().transact(self.fenced_program(sequencer, writes), SpacePolicy::OutsideReserve).await {
             Ok(result) if result.conditions_held => Ok(()),
             Ok(_) => Err(Cause::Deposed.into()),
             Err(error) if error.may_have_happened() => Err(Error::unavailable("a shard did not respond in time")),

@@ -46,7 +46,7 @@ impl HistoryCache {
 
     /// Caches a [staged part](crate::format::rows::LogRow::parts) of a large commit, unless the cache was cleared since
     /// its read began in `epoch`. Evicts the earliest parts to stay within `bytes_max`.
-    pub fn add_part(&mut self, epoch: u64, key: Bytes, part: Arc<LogBatch>, bytes_max: usize) {
+    pub fn add_staged_part(&mut self, epoch: u64, key: Bytes, part: Arc<LogBatch>, bytes_max: usize) {
         if epoch == self.epoch {
             self.parts.push_front((key, part));
         }
@@ -55,7 +55,7 @@ impl HistoryCache {
         }
     }
 
-    pub fn part(&self, key: &Bytes) -> Option<Arc<LogBatch>> {
+    pub fn staged_part(&self, key: &Bytes) -> Option<Arc<LogBatch>> {
         self.parts.iter().find(|(own, _)| own == key).map(|(_, part)| part.clone())
     }
 

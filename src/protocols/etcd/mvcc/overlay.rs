@@ -27,14 +27,14 @@ pub(crate) type Changes = BTreeMap<Bytes, Option<KeyValue>>;
 /// Invariant: every key in `range` with an event in `after + 1..=until` is in `changes`, with its contents at
 /// `revision`. An overlay can therefore also serve a page that needs fewer keys or fewer revisions.
 pub(crate) struct Overlay {
-    generation: u64,
+    keyspace_generation: u64,
     revision: i64,
     /// The key range that the overlay covers. Its end is lowered as needed to keep the changes within `bytes_max`.
     pub range: KeyRange,
     /// The revision after which the replay of the log began.
-    after: i64,
+    replayed_after_revision: i64,
     /// The last revision whose events have been replayed.
-    pub until: i64,
+    pub last_replayed_revision: i64,
     changes: Changes,
     bytes: usize,
     bytes_max: usize,
@@ -51,7 +51,7 @@ impl Overlay {
     pub fn new(head: &Head, revision: i64, range: KeyRange, after: i64, bytes_max: usize) -> Overlay {
         let generation = head.generation;
         let changes = Changes::new();
-        Overlay { generation, revision, range, after, until: after, changes, bytes: 0, bytes_max, permit: None }
+        Overlay { keyspace_generation: generation, revision, range, replayed_after_revision: after, last_replayed_revision: after, changes, bytes: 0, bytes_max, permit: None }
     }
 
     /// Attaches reserved memory to the overlay, which allows [`OverlayCache::insert`] to cache it.
@@ -111,8 +111,8 @@ impl OverlayCache {
     /// `after`.
     pub fn take(&mut self, head: &Head, revision: i64, window: &KeyRange, after: i64) -> Option<Overlay> {
         let fits = |overlay: &Overlay| {
-            (overlay.generation, overlay.revision) == (head.generation, revision)
-                && overlay.after <= after
+            (overlay.keyspace_generation, overlay.revision) == (head.generation, revision)
+                && overlay.replayed_after_revision <= after
                 && overlay.range.contains(&window.start)
         };
         self.0.remove(self.0.iter().position(fits)?)

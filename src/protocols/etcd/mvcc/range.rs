@@ -118,32 +118,32 @@ pub(crate) struct RangeCursor<'a> {
     request: &'a RangeRequest,
     rest: Option<KeyRange>,
     /// The number of keys still to return. Keys after those are only counted.
-    wanted: usize,
+    keys_left_to_return: usize,
     /// The number of keys seen so far, including those that were filtered out.
     pub count: i64,
 }
 
 impl<'a> RangeCursor<'a> {
     pub fn new(draft: &'a Draft<'a>, request: &'a RangeRequest, wanted: usize) -> RangeCursor<'a> {
-        RangeCursor { draft, request, rest: key_range(&request.key, &request.range_end), wanted, count: 0 }
+        RangeCursor { draft, request, rest: key_range(&request.key, &request.range_end), keys_left_to_return: wanted, count: 0 }
     }
 
     /// Returns the next page, which may be empty, or `None` at the end. May be called again after an error.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Error> {
         let (Some(range), request) = (&self.rest, self.request) else { return Ok(None) };
         let revision = (request.revision > 0).then_some(request.revision);
-        if !request.range_end.is_empty() && (request.count_only || self.wanted == 0) {
+        if !request.range_end.is_empty() && (request.count_only || self.keys_left_to_return == 0) {
             self.count += Box::pin(count_remaining(self.draft, range.clone(), revision)).await?;
             self.rest = None;
             return Ok(None);
         }
-        let spec = request.page_spec(self.wanted);
+        let spec = request.page_spec(self.keys_left_to_return);
         let Page { mut kvs, next } = self.draft.page(range, spec, revision).await?;
         self.rest = next.map(|start| KeyRange { start, end: range.end.clone() });
         self.count += kvs.len() as i64;
         kvs.retain(|kv| request.passes_filters(kv) && !request.count_only);
-        kvs.truncate(self.wanted);
-        self.wanted -= kvs.len();
+        kvs.truncate(self.keys_left_to_return);
+        self.keys_left_to_return -= kvs.len();
         if request.keys_only && !request.is_sorted_by_value() {
             for kv in &mut kvs {
                 // Copy the key, because a slice could keep the buffer of the whole page alive.
@@ -226,7 +226,7 @@ async fn count_remaining(draft: &Draft<'_>, range: KeyRange, revision: Option<i6
         }
         None => count(draft, range.clone(), revision).await?,
     };
-    counts.add(RangeCount { version, range, keys });
+    counts.add(RangeCount { generation_and_revision: version, range, keys });
     Ok(keys)
 }
 

@@ -21,7 +21,7 @@ pub(super) struct ReadQueues {
     log_readers: Semaphore,
     /// Lets only one range read of this keyspace at a time wait in the node-wide queue for page memory, so that a busy
     /// keyspace cannot starve the others.
-    page_wait_slot: Semaphore,
+    page_memory_wait_slot: Semaphore,
 }
 
 /// Holds the memory for one page of a range read until it is dropped.
@@ -33,7 +33,7 @@ impl ReadQueues {
             shared,
             keyspace_number,
             log_readers: Semaphore::new(LOG_READERS_MAX - 1),
-            page_wait_slot: Semaphore::new(1),
+            page_memory_wait_slot: Semaphore::new(1),
         }
     }
 
@@ -51,7 +51,7 @@ impl ReadQueues {
     /// Acquires the memory for one page without waiting. Returns `None` if there is none, or if another range read is
     /// already waiting.
     pub fn try_acquire_page(&self) -> Option<PagePermit> {
-        let _next = self.page_wait_slot.try_acquire().ok()?;
+        let _next = self.page_memory_wait_slot.try_acquire().ok()?;
         self.shared.page_bytes().try_acquire_many_owned(self.shared.limits.part_bytes as u32).ok().map(PagePermit)
     }
 
@@ -63,7 +63,7 @@ impl ReadQueues {
         }
         probe!(Etcd, "an etcd list waits for the memory of a page");
         let wait = async {
-            let _next = self.page_wait_slot.acquire().await;
+            let _next = self.page_memory_wait_slot.acquire().await;
             self.shared.page_bytes().acquire_many_owned(self.shared.limits.part_bytes as u32).await.ok()
         };
         Ok(PagePermit(self.shared.host.with_timeout(timeout, wait).await.flatten().ok_or(Cause::NoMemory)?))

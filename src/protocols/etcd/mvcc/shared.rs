@@ -41,16 +41,16 @@ pub(crate) struct SharedResources {
     /// The number of times that a response or an event could not get memory.
     memory_shortages: AtomicU64,
     /// Limits the number of streaming calls, each of which holds one permit.
-    streams: Arc<Semaphore>,
+    stream_permits: Arc<Semaphore>,
     /// Limits the concurrent log reads from the cluster, each of which returns up to one page.
-    log_readers: Semaphore,
+    log_read_permits: Semaphore,
     /// Limits the memory of the pages that range reads have fetched, but not yet brought up to date with the log. One
     /// permit is one byte.
     page_bytes: Arc<Semaphore>,
     /// The cached value of the row [`rows::default_owner_key`], which never changes once written.
-    default_owner: OnceLock<Bytes>,
+    default_keyspace_owner: OnceLock<Bytes>,
     /// A single permit, held while this node runs the repair after a [restore](super::restore).
-    repair: Arc<Semaphore>,
+    restore_repair_permit: Arc<Semaphore>,
 }
 
 impl SharedResources {
@@ -61,13 +61,13 @@ impl SharedResources {
             keyspaces: 0.into(),
             watchers: Arc::new(Semaphore::new(limits.watchers_max)),
             memory_shortages: 0.into(),
-            streams: Arc::new(Semaphore::new(limits.watchers_max)),
-            log_readers: Semaphore::new(LOG_READERS_MAX),
+            stream_permits: Arc::new(Semaphore::new(limits.watchers_max)),
+            log_read_permits: Semaphore::new(LOG_READERS_MAX),
             page_bytes: Arc::new(Semaphore::new(
                 (limits.response_bytes / 4).clamp(2 * limits.part_bytes, PAGES_MAX * limits.part_bytes),
             )),
-            default_owner: OnceLock::new(),
-            repair: Arc::new(Semaphore::new(1)),
+            default_keyspace_owner: OnceLock::new(),
+            restore_repair_permit: Arc::new(Semaphore::new(1)),
             limits,
         }
     }
@@ -89,16 +89,16 @@ impl SharedResources {
 
     /// Acquires a permit for a long-lived call. Fails if the node has too many of them.
     pub fn stream_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
-        let permit = self.streams.clone().try_acquire_owned();
+        let permit = self.stream_permits.clone().try_acquire_owned();
         permit.map_err(|_| Error::unavailable("this node has too many streams (limits.watchers-max)"))
     }
 
     pub(super) fn repair_permit(&self) -> Option<OwnedSemaphorePermit> {
-        self.repair.clone().try_acquire_owned().ok()
+        self.restore_repair_permit.clone().try_acquire_owned().ok()
     }
 
     pub(super) fn log_readers(&self) -> &Semaphore {
-        &self.log_readers
+        &self.log_read_permits
     }
 
     pub(super) fn page_bytes(&self) -> Arc<Semaphore> {
@@ -109,14 +109,14 @@ impl SharedResources {
     pub fn reserve_memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let permit = self.host.reserve_memory(pool, bytes);
         if permit.is_none() {
-            self.record_shortage();
+            self.record_memory_shortage();
         }
         permit
     }
 
     /// Records that a call could not get memory. During a shortage, connections whose clients do not read their
     /// responses are closed sooner.
-    pub fn record_shortage(&self) {
+    pub fn record_memory_shortage(&self) {
         self.memory_shortages.fetch_add(1, SeqCst);
     }
 
@@ -128,18 +128,18 @@ impl SharedResources {
     /// Returns the user to whom `ctl etcd give` has assigned the default keyspace, if this node has already read that
     /// assignment.
     pub fn default_owner(&self) -> Option<&Bytes> {
-        self.default_owner.get()
+        self.default_keyspace_owner.get()
     }
 
     /// Returns the user to whom `ctl etcd give` has assigned the default keyspace. Until there is such a user, each
     /// call reads from the cluster.
     pub async fn read_default_owner(&self) -> Result<Option<&Bytes>, Error> {
-        if self.default_owner.get().is_none()
-            && let Some(owner) = self.storage.get(rows::default_owner_key()).await?
+        if self.default_keyspace_owner.get().is_none()
+            && let Some(owner) = self.storage.get(rows::default_keyspace_owner_key()).await?
         {
-            self.default_owner.get_or_init(|| Bytes::copy_from_slice(&owner));
+            self.default_keyspace_owner.get_or_init(|| Bytes::copy_from_slice(&owner));
         }
-        Ok(self.default_owner.get())
+        Ok(self.default_keyspace_owner.get())
     }
 
     /// Returns the longest retention period among the nodes that serve etcd clients, so that compaction does not depend
@@ -154,7 +154,7 @@ impl SharedResources {
     /// registered with Prophet.
     pub async fn is_in_use(&self) -> Result<bool, Error> {
         self.host.require_registered()?;
-        self.host.is_reserved().await
+        self.host.is_key_range_reserved().await
     }
 
     /// Returns the names of all keyspaces that have at least one row.
@@ -179,7 +179,7 @@ impl SharedResources {
     /// Returns the response header for `revision`. The raft term is always 1, because no term is meaningful for a
     /// keyspace.
     pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
-        let (cluster_id, member_id) = self.host.identity();
+        let (cluster_id, member_id) = self.host.cluster_and_node_id();
         Some(ResponseHeader { cluster_id, member_id, revision, raft_term: 1 })
     }
 }

@@ -58,12 +58,12 @@ impl StoredPage {
         };
         let Some(as_of) = as_of else { return Ok(StoredPage { page, generation, applied: before.applied }) };
         invariant!(
-            as_of > span.freshness.required,
+            as_of > span.freshness.last_read_required_after,
             "the local replica served rows older than every recorded applied revision"
         );
         let applied = cache
             .with_applied_history(|history| history.latest_before(as_of))
-            .unwrap_or(span.oldest)
+            .unwrap_or(span.oldest_revision)
             .min(before.applied);
         probe!(
             Etcd,
@@ -75,13 +75,13 @@ impl StoredPage {
 }
 
 async fn get(cache: &KeyspaceCache, key: &[u8], freshness: Freshness) -> Result<StaleRead<Page>, Error> {
-    let StaleRead { rows, as_of } = cache.storage().get_stale(cache.rows.current(key), freshness).await?;
+    let StaleRead { rows, as_of } = cache.storage().get_stale(cache.rows.current_value_key(key), freshness).await?;
     let kv = rows.map(|row| decode_kv(Bytes::copy_from_slice(key), row)).transpose()?;
     Ok(StaleRead { rows: Page { kvs: Vec::from_iter(kv), next: None }, as_of })
 }
 
 async fn scan(cache: &KeyspaceCache, scan: Scan, freshness: Freshness) -> Result<StaleRead<Page>, Error> {
-    let prefix = cache.rows.current(&[]).len();
+    let prefix = cache.rows.current_value_key(&[]).len();
     let StaleRead { rows: (found, next), as_of } = cache.storage().scan_stale(scan, freshness).await?;
     let kvs = found.into_iter().map(|(key, row)| decode_kv(key.slice(prefix..), row)).collect::<Result<_, _>>()?;
     Ok(StaleRead { rows: Page { kvs, next: next.map(|next| next[prefix..].to_vec()) }, as_of })

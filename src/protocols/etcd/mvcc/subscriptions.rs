@@ -29,7 +29,7 @@ struct SubscriptionTable {
     count: usize,
     listeners: usize,
     /// Notified when the number of listeners rises from zero to one.
-    first_listener: Arc<Notify>,
+    first_listener_added: Arc<Notify>,
     next_number: u64,
     /// The revision up to which all events have woken their subscriptions.
     revision: i64,
@@ -46,7 +46,7 @@ struct SubscriptionEntry {
 #[derive(Default)]
 struct Wakeup {
     /// Maps the id of each woken subscription to the first revision that may have an event for it.
-    woken: Mutex<BTreeMap<i64, i64>>,
+    first_revision_by_subscription: Mutex<BTreeMap<i64, i64>>,
     notify: Notify,
 }
 
@@ -77,8 +77,8 @@ impl Subscriptions {
     }
 
     /// Resolves once the number of listeners has risen from zero to one since this method last resolved.
-    pub async fn first_listener(&self) {
-        let first = self.lock().first_listener.clone();
+    pub async fn wait_for_first_listener(&self) {
+        let first = self.lock().first_listener_added.clone();
         first.notified().await;
     }
 
@@ -86,7 +86,7 @@ impl Subscriptions {
         let mut table = self.lock();
         table.listeners += 1;
         if table.listeners == 1 {
-            table.first_listener.notify_one();
+            table.first_listener_added.notify_one();
         }
         Listener { subscriptions: self.clone(), wakeup: Arc::default() }
     }
@@ -142,7 +142,7 @@ impl SubscriptionTable {
     fn wake(&self, range: &KeyRange) {
         for SubscriptionEntry { id, wakeup, is_parked } in self.index.watchers(range) {
             if is_parked.swap(false, SeqCst) {
-                wakeup.woken.lock().expect("lock poisoned").insert(*id, self.revision + 1);
+                wakeup.first_revision_by_subscription.lock().expect("lock poisoned").insert(*id, self.revision + 1);
                 wakeup.notify.notify_one();
             }
         }
@@ -152,13 +152,13 @@ impl SubscriptionTable {
 impl Listener {
     pub fn subscribe(&self, range: KeyRange, id: i64) -> Subscription {
         // Clear any wakeup left over from an earlier subscription with the same id.
-        self.wakeup.woken.lock().expect("lock poisoned").remove(&id);
+        self.wakeup.first_revision_by_subscription.lock().expect("lock poisoned").remove(&id);
         self.subscriptions.add(range, id, &self.wakeup)
     }
 
     /// Returns the ids of the subscriptions woken since the last call, each with the first revision that may affect it.
     pub fn take_woken(&self) -> BTreeMap<i64, i64> {
-        std::mem::take(&mut self.wakeup.woken.lock().expect("lock poisoned"))
+        std::mem::take(&mut self.wakeup.first_revision_by_subscription.lock().expect("lock poisoned"))
     }
 
     /// Resolves once a subscription has been woken since this method last resolved.

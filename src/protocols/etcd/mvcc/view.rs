@@ -180,7 +180,7 @@ impl<'a> View<'a> {
     async fn rows_and_head(&self, range: &KeyRange, spec: PageSpec) -> Result<(StoredPage, Head), Error> {
         if self.is_for_sequencer() {
             let head = self.head().await?;
-            let stored = StoredPage::read(self.cache, range, spec, head, ScanQueue::Node).await?;
+            let stored = StoredPage::read(self.cache, range, spec, head, ScanQueue::Background).await?;
             self.record_progress();
             return Ok((stored, head.clone()));
         }
@@ -265,9 +265,9 @@ impl<'a> View<'a> {
     /// Adds the log's events up to `head` to `overlay`.
     async fn extend_overlay(&self, mut overlay: Overlay, head: &Head) -> Result<Overlay, Error> {
         let range = overlay.range.clone();
-        let until = overlay.until;
+        let until = overlay.last_replayed_revision;
         self.cache.visit_log(&range, until, head, |event| overlay.add(event)).await?;
-        overlay.until = until.max(head.revision);
+        overlay.last_replayed_revision = until.max(head.revision);
         Ok(overlay)
     }
 

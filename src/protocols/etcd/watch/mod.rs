@@ -4,4 +4,4 @@
 mod stream;
 mod watcher;
 
-pub(crate) use self::stream::{NextRound, WatchStream};
+pub(crate) use self::stream::{NextRoundTiming, WatchStream};

@@ -60,20 +60,20 @@ pub(crate) struct WatchStream<'a> {
     /// The others sleep until their subscriptions wake them.
     awake: BTreeSet<i64>,
     next_id: i64,
-    generation: u64,
+    keyspace_generation: u64,
     /// The keyspace's revision at the time of the client's pending progress request, if there is one.
-    progress_request: Option<i64>,
+    progress_request_revision: Option<i64>,
     /// The time of the next periodic progress notification for idle watchers.
     next_progress: Instant,
     /// Whether the last call of [`Self::run_round`] served the watchers that are furthest behind.
-    serves_oldest: bool,
+    served_slowest_last_round: bool,
     outbox: Vec<Bytes>,
 }
 
 /// When [`WatchStream::run_round`] should be called next.
 #[derive(Clone, Copy)]
-pub(crate) enum NextRound {
-    Now,
+pub(crate) enum NextRoundTiming {
+    Immediately,
     /// After a delay, because a read has failed or there is no memory for events.
     AfterDelay,
     WhenWoken,
@@ -94,10 +94,10 @@ impl<'a> WatchStream<'a> {
             watchers: BTreeMap::new(),
             awake: BTreeSet::new(),
             next_id: 0,
-            generation,
-            progress_request: None,
+            keyspace_generation: generation,
+            progress_request_revision: None,
             next_progress: cache.host().now() + PROGRESS_INTERVAL,
-            serves_oldest: false,
+            served_slowest_last_round: false,
             outbox: Vec::new(),
         })
     }
@@ -117,7 +117,7 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Queues the responses for the next events that the watchers need, and any progress notifications that are due.
-    pub async fn run_round(&mut self) -> Result<NextRound, Error> {
+    pub async fn run_round(&mut self) -> Result<NextRoundTiming, Error> {
         let head =
             self.cache.cached_head().expect("the keyspace's head was read when the stream opened").ensure_open()?;
         // Collect the woken watchers only after reading the latest revision above, so that they include every watcher
@@ -130,7 +130,7 @@ impl<'a> WatchStream<'a> {
         }
         // Alternate between the watchers that are nearly up to date and those that are far behind, so that neither
         // group starves.
-        self.serves_oldest = !self.serves_oldest;
+        self.served_slowest_last_round = !self.served_slowest_last_round;
         buggify!(Etcd, "etcd-watch-late");
         let has_all = self.deliver_events(&head).await;
         self.report_progress(&head);
@@ -141,9 +141,9 @@ impl<'a> WatchStream<'a> {
         }
         self.awake.retain(|id| !self.watchers[id].subscription.try_park(self.watchers[id].next_revision));
         Ok(match (has_all, self.awake.is_empty()) {
-            (false, _) => NextRound::AfterDelay,
-            (true, false) => NextRound::Now,
-            (true, true) => NextRound::WhenWoken,
+            (false, _) => NextRoundTiming::AfterDelay,
+            (true, false) => NextRoundTiming::Immediately,
+            (true, true) => NextRoundTiming::WhenWoken,
         })
     }
 
@@ -154,7 +154,7 @@ impl<'a> WatchStream<'a> {
     /// Creates a watcher, or queues a response with the reason for rejecting it. A watcher without a start revision
     /// starts after `head`.
     pub fn create(&mut self, request: WatchCreateRequest, head: &Head) {
-        self.cancel_if_replaced(head);
+        self.cancel_if_keyspace_replaced(head);
         if let Err(error) = self.add(request, head) {
             self.refuse(error.to_string(), head);
         }
@@ -174,7 +174,7 @@ impl<'a> WatchStream<'a> {
 
     /// Requests a progress notification, which is sent once all watchers have received the events up to `revision`.
     pub fn request_progress(&mut self, revision: i64) {
-        self.progress_request = Some(revision);
+        self.progress_request_revision = Some(revision);
     }
 
     /// Validates `request` and adds the watcher.
@@ -233,9 +233,9 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Cancels all watchers if an admin tool has replaced the contents of the keyspace.
-    fn cancel_if_replaced(&mut self, head: &Head) {
-        if self.generation != head.generation {
-            self.generation = head.generation;
+    fn cancel_if_keyspace_replaced(&mut self, head: &Head) {
+        if self.keyspace_generation != head.generation {
+            self.keyspace_generation = head.generation;
             // Report a compacted revision of at least 1. A deleted keyspace has none, but clients treat a cancellation
             // as a compaction, and read the keys again, only if that revision is not zero.
             let first = head.compacted.max(1);
@@ -248,9 +248,9 @@ impl<'a> WatchStream<'a> {
     /// Reads the next rows of the log, and queues their events for the watchers whose next revision lies in those rows.
     /// Returns false if the stream must pause, because a read has failed or there is no memory.
     async fn deliver_events(&mut self, head: &Head) -> bool {
-        self.cancel_if_replaced(head);
+        self.cancel_if_keyspace_replaced(head);
         let behind = self.awake.iter().map(|id| self.watchers[id].next_revision).filter(|next| *next <= head.revision);
-        let Some(first) = (if self.serves_oldest { behind.min() } else { behind.max() }) else { return true };
+        let Some(first) = (if self.served_slowest_last_round { behind.min() } else { behind.max() }) else { return true };
         let cache = self.cache;
         let mut failed = Vec::new();
         let mut has_all = true;
@@ -346,12 +346,12 @@ impl<'a> WatchStream<'a> {
 
     /// Responds to a pending progress request, once all watchers have received the events up to `head`.
     fn report_progress(&mut self, head: &Head) {
-        if self.progress_request.is_none_or(|wanted| wanted > head.revision) {
+        if self.progress_request_revision.is_none_or(|wanted| wanted > head.revision) {
             return;
         }
         let has_all = self.watchers.values().all(|watcher| self.is_caught_up(watcher, head));
         planted!(EtcdProgressEarly, let has_all = true);
-        if self.progress_request.take_if(|_| has_all).is_some() && !self.watchers.is_empty() {
+        if self.progress_request_revision.take_if(|_| has_all).is_some() && !self.watchers.is_empty() {
             probe!(Etcd, "an etcd watch stream reports its progress");
             self.respond(NO_WATCHER, head.revision, WatchResponse::default());
         }

@@ -40,7 +40,7 @@ pub(crate) struct Applier<'a> {
     progress: &'a ApplyProgress,
     fence: FencedWriter<'a>,
     /// The disk space that the batch of log rows being applied may use.
-    space: SpacePolicy,
+    space_policy: SpacePolicy,
     /// Whether the last attempt to apply the log failed because the disk is full.
     lacks_space: bool,
 }
@@ -49,7 +49,7 @@ impl<'a> Applier<'a> {
     pub fn new(writer: &'a Writer, head: &Head, progress: &'a ApplyProgress) -> Applier<'a> {
         let cache = &*writer.cache;
         let fence = FencedWriter::new(cache, head.sequencer);
-        Applier { writer, cache, progress, fence, space: SpacePolicy::Free, lacks_space: false }
+        Applier { writer, cache, progress, fence, space_policy: SpacePolicy::OutsideReserve, lacks_space: false }
     }
 
     /// Applies the log until the sequencer (the task that orders a keyspace's writes) exits and drops this future.
@@ -83,8 +83,8 @@ impl<'a> Applier<'a> {
             // the reserve, after which even a compaction is rejected. So allow it only if it frees space: all removable
             // log rows are already gone, and more compacted rows become removable once they are applied.
             let applied = self.progress.applied();
-            let frees_space = head.compacted > applied && self.progress.trimmed() >= applied;
-            self.space = if frees_space { SpacePolicy::Reserve } else { SpacePolicy::Free };
+            let frees_space = head.compacted > applied && self.progress.trimmed_revision() >= applied;
+            self.space_policy = if frees_space { SpacePolicy::MayUseReserve } else { SpacePolicy::OutsideReserve };
             let applied = self.apply_pass(&head).await;
             self.lacks_space = applied.as_ref().is_err_and(|error| error.is(Cause::NoSpace));
             self.writer.state().set_applier_lacks_space(self.lacks_space);
@@ -106,7 +106,7 @@ impl<'a> Applier<'a> {
     async fn apply_pass(&mut self, head: &Head) -> Result<i64, Error> {
         let mut writes = PendingWrites::default();
         let mut done = self.progress.applied();
-        let last = self.progress.end_of_pass().min(head.revision);
+        let last = self.progress.last_revision_of_next_pass().min(head.revision);
         while done < last {
             let batches = self.cache.read_log(done, head).await?;
             for batch in batches.iter().take_while(|batch| batch.row.after < last) {
@@ -118,13 +118,13 @@ impl<'a> Applier<'a> {
                 done = batch.row.last;
             }
         }
-        self.fence.write(writes, self.space).await?;
+        self.fence.write(writes, self.space_policy).await?;
         Ok(done)
     }
 
     async fn add(&mut self, writes: &mut PendingWrites, events: &[Event]) -> Result<(), Error> {
         let rows = &self.cache.rows;
-        let bytes_max = self.progress.pass_bytes().max(self.cache.limits().part_bytes);
+        let bytes_max = self.progress.bytes_per_apply_pass().max(self.cache.limits().part_bytes);
         for event in events {
             let key = &event.key_value().key;
             let old_lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
@@ -138,9 +138,9 @@ impl<'a> Applier<'a> {
                 writes.insert(rows.attachment(lease, key), Edit::Put(Bytes::new()), 0);
             }
             let edit = event.new_contents().map_or(Edit::Remove, |kv| Edit::Put(current_value(kv)));
-            writes.insert(rows.current(key), edit, event.prev_kv.as_ref().map_or(0, |kv| kv.value.len()));
+            writes.insert(rows.current_value_key(key), edit, event.prev_kv.as_ref().map_or(0, |kv| kv.value.len()));
             if writes.bytes() >= bytes_max {
-                self.fence.write(mem::take(writes), self.space).await?;
+                self.fence.write(mem::take(writes), self.space_policy).await?;
             }
         }
         Ok(())

@@ -21,7 +21,7 @@ use super::{lessor, progress::ApplyProgress, writer::Writer};
 use crate::{
     format::{
         Cause, Error,
-        rows::{Head, default_owner_key, number_value},
+        rows::{Head, default_keyspace_owner_key, number_value},
     },
     host::SpacePolicy,
     mvcc::{KeyspaceCache, LogBatch},
@@ -68,10 +68,10 @@ impl<'a> Committer<'a> {
         let mut committer = Committer { writer, cache, head, head_row, committed_at: host.now(), retention, progress };
         let (lease_clock, lease_time) = lessor::initial_lease_clock(cache, &committer.head);
         let next =
-            Head { sequencer: sequencer_id, node: host.identity().1, lease_clock, lease_time, ..committer.next_head() };
+            Head { sequencer: sequencer_id, node: host.cluster_and_node_id().1, lease_clock, lease_time, ..committer.next_head() };
         let applier = (cache.rows.applier(), Edit::Put(number_value(sequencer_id)));
-        committer.commit(next, None, vec![applier], SpacePolicy::Reserve).await?;
-        committer.progress.abandon_parts(&committer.head);
+        committer.commit(next, None, vec![applier], SpacePolicy::MayUseReserve).await?;
+        committer.progress.abandon_failed_commit_parts(&committer.head);
         Ok(committer)
     }
 
@@ -104,7 +104,7 @@ impl<'a> Committer<'a> {
         if published_fields(&next) == published_fields(&self.head) && !is_clock_due {
             self.confirm_head().await
         } else {
-            self.commit(next, None, Vec::new(), SpacePolicy::Reserve).await
+            self.commit(next, None, Vec::new(), SpacePolicy::MayUseReserve).await
         }
     }
 
@@ -115,8 +115,8 @@ impl<'a> Committer<'a> {
         if !has_parts {
             return self.confirm_head().await;
         }
-        self.commit(self.next_head(), None, Vec::new(), SpacePolicy::Reserve).await?;
-        self.progress.abandon_parts(&self.head);
+        self.commit(self.next_head(), None, Vec::new(), SpacePolicy::MayUseReserve).await?;
+        self.progress.abandon_failed_commit_parts(&self.head);
         Ok(())
     }
 
@@ -168,7 +168,7 @@ impl<'a> Committer<'a> {
             // The first write to a user's keyspace must not race with `ctl etcd give`, which assigns the default
             // keyspace to a user. If both succeeded, the user would have two keyspaces.
             match self.cache.shared.read_default_owner().await? {
-                None => conditions.push((default_owner_key(), Test::When(When::Absent))),
+                None => conditions.push((default_keyspace_owner_key(), Test::When(When::Absent))),
                 Some(owner) if *owner == self.cache.name => return Err(KeyspaceCache::replaced_error()),
                 Some(_) => {}
             }
@@ -186,7 +186,7 @@ impl<'a> Committer<'a> {
         // buffers, which the cache would keep alive.
         let batch = row.map(|row| LogBatch::decode(row).expect("a log row that this node encoded is valid"));
         self.cache.update(Some(&self.head), &next, Vec::from_iter(batch.clone()));
-        self.progress.committed(&next, batch.as_deref());
+        self.progress.record_commit(&next, batch.as_deref());
         // Advance `committed_at` only by the whole milliseconds that were added to the compaction age. Setting it to
         // the current time would drop a fraction with every commit.
         self.committed_at = self.committed_at + Duration::from_millis(elapsed.as_millis() as u64);

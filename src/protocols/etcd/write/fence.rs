@@ -116,7 +116,7 @@ impl<'a> FencedWriter<'a> {
         let result = self
             .cache
             .storage()
-            .transact(self.cache.fenced_program(self.sequencer_id, writes), SpacePolicy::Reserve)
+            .transact(self.cache.fenced_program(self.sequencer_id, writes), SpacePolicy::MayUseReserve)
             .await?;
         if result.conditions_held { Ok(*self.token.insert(token)) } else { Err(Cause::Deposed.into()) }
     }

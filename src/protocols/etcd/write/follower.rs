@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    forward::MOVE_CHECK_INTERVAL,
+    forward::SEQUENCER_MOVE_CHECK_INTERVAL,
     routing::{FOLLOW_TIMEOUT, SequencerLocator},
     writer::Writer,
 };
@@ -23,7 +23,7 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
     let mut locator = SequencerLocator::default();
     loop {
         cache.evict_unused_history();
-        if cache.may_be_replaced() {
+        if cache.may_be_replaced_by_default() {
             // Check whether `ctl etcd give` has assigned the default keyspace to this keyspace's user. The result is
             // cached, and ends this keyspace's streams. After an error, the next iteration retries.
             let _ = cache.shared.read_default_owner().await;
@@ -45,14 +45,14 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
             if let Some(pause) = pause {
                 host.sleep(pause).await;
             }
-            let command = Command::Follow(if is_watched && !is_moving { revision } else { 0 });
+            let command = Command::PollForRevisionAfter(if is_watched && !is_moving { revision } else { 0 });
             locator.send(&writer, target, &command, FOLLOW_TIMEOUT * 2).await
         };
         let reply = tokio::select! {
             biased;
             reply = request => reply,
-            () = cache.subscriptions().first_listener() => continue,
-            () = until_moved(&writer, usual_target) => {
+            () = cache.subscriptions().wait_for_first_listener() => continue,
+            () = until_target_changes(&writer, usual_target) => {
                 locator = SequencerLocator::default();
                 continue;
             }
@@ -79,9 +79,9 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
 }
 
 /// Resolves when commands would be routed to a node other than `target`.
-async fn until_moved(writer: &Writer, target: Option<u64>) {
+async fn until_target_changes(writer: &Writer, target: Option<u64>) {
     loop {
-        writer.host().sleep(MOVE_CHECK_INTERVAL).await;
+        writer.host().sleep(SEQUENCER_MOVE_CHECK_INTERVAL).await;
         if SequencerLocator::default().target(writer) != target {
             return;
         }

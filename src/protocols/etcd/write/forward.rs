@@ -27,7 +27,7 @@ const WRITE_BYTES_MAX: usize = 16 << 10;
 
 /// The interval at which a pending call checks whether the sequencer (the task that orders a keyspace's writes) has
 /// moved to another node.
-pub(super) const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const SEQUENCER_MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The wire format of one write in a forwarded batch.
 #[derive(Clone, PartialEq, Message)]
@@ -89,11 +89,11 @@ async fn call(cache: &KeyspaceCache, node: u64, command: Command, timeout: Durat
     let sequencer = cache.cached_head().map(|head| head.sequencer);
     let replaced = async {
         loop {
-            host.sleep(MOVE_CHECK_INTERVAL).await;
+            host.sleep(SEQUENCER_MOVE_CHECK_INTERVAL).await;
             if cache.cached_head().is_some_and(|head| Some(head.sequencer) != sequencer && head.node != node) {
                 // Wait a little longer: after an orderly handover, the old write sequencer's response is still on its
                 // way.
-                return host.sleep(host.scale_timeout(MOVE_CHECK_INTERVAL)).await;
+                return host.sleep(host.scale_timeout(SEQUENCER_MOVE_CHECK_INTERVAL)).await;
             }
         }
     };

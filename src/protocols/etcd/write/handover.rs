@@ -26,7 +26,7 @@ use crate::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node waits for its sequencer (the task that orders a keyspace's writes) to finish the current batch of
 /// commands, after being asked to make it resign.
-pub(super) const ROUND_TIMEOUT: Duration = Duration::from_millis(300);
+pub(super) const FINISH_BATCH_TIMEOUT: Duration = Duration::from_millis(300);
 /// The minimum time without progress after which a sequencer (the task that orders a keyspace's writes) counts as
 /// stalled, assuming low network latency.
 const STALL_TIMEOUT: Duration = Duration::from_millis(800);
@@ -38,14 +38,14 @@ const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Asks the write sequencer of `head` to resign, and returns the remaining time of each lease. The map is empty in a
 /// failover. `head` must have been read after `began`.
-pub(super) async fn request_resignation(
+pub(super) async fn ask_sequencer_to_resign(
     writer: &Writer,
     head: &Head,
     began: Instant,
 ) -> Result<BTreeMap<i64, Duration>, Error> {
     let cache = &writer.cache;
     let host = cache.host();
-    if head.node == host.identity().1 {
+    if head.node == host.cluster_and_node_id().1 {
         return Ok(writer.resign(head.sequencer));
     }
     if head.node == 0 {
@@ -100,7 +100,7 @@ pub(super) fn resign_if_stalled(writer: &Writer, sequencer_id: u64) -> Result<Re
 /// Returns the node that should run the sequencer (the task that orders a keyspace's writes), unless that is this node.
 fn successor(cache: &KeyspaceCache) -> Option<u64> {
     let host = cache.host();
-    host.leader_of(&cache.rows.head(), 0).filter(|leader| *leader != host.identity().1)
+    host.leader_of(&cache.rows.head(), 0).filter(|leader| *leader != host.cluster_and_node_id().1)
 }
 
 /// Asks `node` to start a write sequencer, which it does if it leads the shard of the head (the keyspace's metadata
@@ -108,7 +108,7 @@ fn successor(cache: &KeyspaceCache) -> Option<u64> {
 async fn request_takeover(cache: &KeyspaceCache, node: u64) {
     // Ignore the result: the caller reads the head (the keyspace's metadata row) to see whether the write sequencer has
     // moved.
-    let _ = cache.call(node, Command::Follow(0), cache.host().scale_timeout(RESPONSE_TIMEOUT)).await;
+    let _ = cache.call(node, Command::PollForRevisionAfter(0), cache.host().scale_timeout(RESPONSE_TIMEOUT)).await;
 }
 
 /// Hands over the sequencer (the task that orders a keyspace's writes) of a stopping node, and waits until another node
@@ -119,13 +119,13 @@ pub(crate) async fn hand_over(writer: &Writer) {
     let host = cache.host();
     let began = cache.host().now();
     let is_alone = host.nodes().len() < 2;
-    while !is_alone && (writer.state().is_in_round() || host.now().since(began) < HANDOVER_TIMEOUT) {
+    while !is_alone && (writer.state().is_processing_jobs() || host.now().since(began) < HANDOVER_TIMEOUT) {
         if let Some(node) = successor(cache) {
             probe!(Etcd, "a stopping node hands an etcd sequencer over");
             request_takeover(cache, node).await;
         }
         if let Some(Ok(head)) = host.with_timeout(HANDOVER_TIMEOUT, cache.sync_head()).await
-            && head.node != host.identity().1
+            && head.node != host.cluster_and_node_id().1
         {
             return;
         }

@@ -46,7 +46,7 @@ pub(crate) struct Lease {
     pub ttl: i64,
     pub deadline: Instant,
     /// Whether an outage has extended the lease since its last keep-alive.
-    was_extended: bool,
+    was_extended_by_outage: bool,
     checkpoint_state: CheckpointState,
 }
 
@@ -75,7 +75,7 @@ pub(super) struct LeaseClock {
 #[derive(Clone, Copy)]
 pub(super) enum TimerRestart {
     /// The timer was restarted with the given TTL. The TTL is zero if the lease does not exist.
-    Done(i64),
+    Restarted(i64),
     /// The keep-alive must wait, because the write sequencer's pending commit may grant, revoke or checkpoint the
     /// lease.
     CommitPending,
@@ -91,10 +91,10 @@ pub(crate) struct Leases {
     /// The leases in the state [`CheckpointState::Due`], ordered by the time at which their checkpoint is due.
     by_checkpoint_time: BTreeSet<(Instant, i64)>,
     /// The number of leases that have a checkpoint.
-    checkpoints: usize,
+    checkpointed_lease_count: usize,
     /// The leases that the write sequencer's pending commit may grant, revoke or checkpoint. Their keep-alives wait for
     /// its outcome.
-    changing: BTreeSet<i64>,
+    ids_awaiting_commit: BTreeSet<i64>,
     /// The last time at which the cluster was available enough to acknowledge a keep-alive. A long gap since then is an
     /// outage.
     last_available: Instant,
@@ -144,7 +144,7 @@ impl Leases {
     /// Starts the timer of a newly granted lease.
     pub fn grant(&mut self, id: i64, ttl: i64, now: Instant) {
         let checkpoint_state = self.checkpoint_state_for(ttl, now);
-        self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended: false, checkpoint_state });
+        self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended_by_outage: false, checkpoint_state });
     }
 
     /// Starts the timer of a lease that a new sequencer (the task that orders a keyspace's writes) has loaded. Any
@@ -163,7 +163,7 @@ impl Leases {
             None if remaining.is_none() && self.clock.is_some() => CheckpointState::Due(now),
             None => self.checkpoint_state_for(row.ttl, now),
         };
-        self.insert(row.id, Lease { ttl: row.ttl, deadline, was_extended: false, checkpoint_state });
+        self.insert(row.id, Lease { ttl: row.ttl, deadline, was_extended_by_outage: false, checkpoint_state });
     }
 
     fn checkpoint_state_for(&self, ttl: i64, time: Instant) -> CheckpointState {
@@ -181,7 +181,7 @@ impl Leases {
         match lease.checkpoint_state {
             CheckpointState::NotNeeded => {}
             CheckpointState::Due(time) => drop(self.by_checkpoint_time.insert((time, id))),
-            CheckpointState::Written(_) => self.checkpoints += 1,
+            CheckpointState::Written(_) => self.checkpointed_lease_count += 1,
         }
         invariant!(
             self.by_deadline.len() == self.by_id.len(),
@@ -195,7 +195,7 @@ impl Leases {
         match lease.checkpoint_state {
             CheckpointState::NotNeeded => {}
             CheckpointState::Due(time) => drop(self.by_checkpoint_time.remove(&(time, id))),
-            CheckpointState::Written(_) => self.checkpoints -= 1,
+            CheckpointState::Written(_) => self.checkpointed_lease_count -= 1,
         }
     }
 
@@ -203,24 +203,24 @@ impl Leases {
     /// cleared first.
     pub(super) fn renew(&mut self, id: i64, now: Instant) -> TimerRestart {
         let restart = match self.get(id) {
-            None => TimerRestart::Done(0),
+            None => TimerRestart::Restarted(0),
             Some(Lease { ttl, checkpoint_state: CheckpointState::Written(checkpoint), .. }) => {
                 TimerRestart::HasCheckpoint(LeaseRow { id, ttl, checkpoint: Some(checkpoint) })
             }
             Some(Lease { ttl, .. }) => {
                 let checkpoint_state =
                     self.checkpoint_state_for(ttl, now + (seconds(ttl) / 2).min(seconds(LONG_LEASE_SECONDS.get())));
-                self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended: false, checkpoint_state });
-                TimerRestart::Done(ttl)
+                self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended_by_outage: false, checkpoint_state });
+                TimerRestart::Restarted(ttl)
             }
         };
-        if self.changing.contains(&id) { TimerRestart::CommitPending } else { restart }
+        if self.ids_awaiting_commit.contains(&id) { TimerRestart::CommitPending } else { restart }
     }
 
     /// Records that the cluster could acknowledge a keep-alive at `now`. If that ends an outage, extends the leases.
     /// The first outage since a lease's last keep-alive gives a short lease its full TTL back. Further outages add only
     /// their own duration, because otherwise no lease would ever expire in a permanently slow cluster.
-    pub fn record_available(&mut self, now: Instant) {
+    pub fn record_cluster_available(&mut self, now: Instant) {
         let lost = now.since(self.last_available).saturating_sub(OUTAGE_THRESHOLD);
         self.last_available = now;
         if lost.is_zero() {
@@ -232,7 +232,7 @@ impl Leases {
         }
         for lease in self.by_id.values_mut() {
             let remaining_min = match (lease.checkpoint_state, self.clock) {
-                _ if lease.was_extended => None,
+                _ if lease.was_extended_by_outage => None,
                 (CheckpointState::NotNeeded, _) => Some(seconds(lease.ttl)),
                 (CheckpointState::Written(checkpoint), Some(clock)) => {
                     Some(clock.remaining(checkpoint, now).min(grace_period()))
@@ -245,23 +245,23 @@ impl Leases {
                 lease.deadline =
                     lease.deadline.clamp(now + remaining_min.min(seconds(lease.ttl)), now + seconds(lease.ttl));
             }
-            lease.was_extended = true;
+            lease.was_extended_by_outage = true;
         }
         self.by_deadline = self.by_id.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
     }
 
     /// Returns the next value of [`crate::format::rows::Head::lease_time`], excluding the time of an ongoing outage.
-    pub fn clock_millis(&self, now: Instant) -> Option<u64> {
+    pub fn lease_clock_millis(&self, now: Instant) -> Option<u64> {
         self.clock.map(|clock| clock.millis_at(now.min(self.last_available + OUTAGE_THRESHOLD)))
     }
 
     /// Returns whether any lease has a checkpoint, in which case a successor needs an up-to-date lease clock.
     pub fn has_checkpoints(&self) -> bool {
-        self.checkpoints > 0
+        self.checkpointed_lease_count > 0
     }
 
     /// Returns the next lease to expire, if it has a checkpoint that a keep-alive would have to clear.
-    pub fn next_with_checkpoint(&self) -> Option<i64> {
+    pub fn next_to_expire_if_checkpointed(&self) -> Option<i64> {
         self.ids().next().filter(|id| matches!(self.by_id[id].checkpoint_state, CheckpointState::Written(_)))
     }
 
@@ -289,7 +289,7 @@ impl Leases {
                 rollbacks: rollbacks(id),
             };
             self.insert(id, Lease { checkpoint_state: CheckpointState::Written(checkpoint), ..lease });
-            self.changing.insert(id);
+            self.ids_awaiting_commit.insert(id);
             rows.push(LeaseRow { id, ttl: lease.ttl, checkpoint: Some(checkpoint) });
         }
         rows
@@ -322,27 +322,27 @@ impl Leases {
         }
         let expired = self.by_deadline.iter().take_while(|(deadline, _)| *deadline <= now);
         let expired = Vec::from_iter(expired.map(|(_, id)| *id).take(count_max));
-        self.changing.extend(&expired);
+        self.ids_awaiting_commit.extend(&expired);
         expired
     }
 
     /// Marks leases that the write sequencer's pending commit may grant or revoke, so that their keep-alives wait.
     pub fn mark_changing(&mut self, ids: impl IntoIterator<Item = i64>) {
-        self.changing.extend(ids);
+        self.ids_awaiting_commit.extend(ids);
     }
 
     /// Clears the set of changing leases, once the outcome of the write sequencer's commit is known. Returns whether
     /// there were any.
-    pub fn clear_changing(&mut self) -> bool {
-        !mem::take(&mut self.changing).is_empty()
+    pub fn clear_changing_leases(&mut self) -> bool {
+        !mem::take(&mut self.ids_awaiting_commit).is_empty()
     }
 
     /// Returns the remaining time of each lease, for the next sequencer (the task that orders a keyspace's writes).
     /// Leases that a pending commit is changing are omitted, because that commit may have replaced them.
     pub fn hand_over(&mut self, now: Instant) -> BTreeMap<i64, Duration> {
         // Account for an ongoing outage first, so that it does not count against the leases.
-        self.record_available(now);
-        let settled = self.by_id.iter().filter(|(id, _)| !self.changing.contains(id));
+        self.record_cluster_available(now);
+        let settled = self.by_id.iter().filter(|(id, _)| !self.ids_awaiting_commit.contains(id));
         settled.map(|(id, lease)| (*id, lease.deadline.since(now))).collect()
     }
 }
@@ -364,9 +364,9 @@ mod tests {
         let mut leases = Leases::new(None, at(0));
         leases.start(short_lease(7), None, at(0));
         assert!(leases.take_expired(at(5000), 9).is_empty());
-        leases.record_available(at(5000));
+        leases.record_cluster_available(at(5000));
         assert_eq!(leases.next_expiry(at(5000)), Some(at(7000)));
-        leases.record_available(at(6500));
+        leases.record_cluster_available(at(6500));
         assert_eq!(leases.next_expiry(at(6500)), Some(at(7300)));
         assert_eq!(leases.take_expired(at(7300), 9), [7]);
     }
@@ -377,9 +377,9 @@ mod tests {
         let mut leases = Leases::new(clock(0, 0), at(0));
         leases.start(LeaseRow { ttl: 20, ..short_lease(7) }, None, at(9000));
         let row = leases.take_checkpoints(at(9000), 9, |_| 0)[0];
-        leases.record_available(at(10_000));
+        leases.record_cluster_available(at(10_000));
         assert_eq!(leases.next_expiry(at(10_000)), Some(at(30_000)));
-        let mut successor = Leases::new(clock(leases.clock_millis(at(10_000)).unwrap(), 10_000), at(10_000));
+        let mut successor = Leases::new(clock(leases.lease_clock_millis(at(10_000)).unwrap(), 10_000), at(10_000));
         successor.start(row, None, at(10_000));
         assert_eq!(successor.next_expiry(at(10_000)), Some(at(30_000)));
     }
@@ -391,6 +391,6 @@ mod tests {
         leases.start(short_lease(8), None, at(0));
         assert_eq!(leases.take_expired(at(100), 9), [7]);
         let restarts = [7, 8, 9].map(|id| leases.renew(id, at(200)));
-        assert!(matches!(restarts, [TimerRestart::CommitPending, TimerRestart::Done(2), TimerRestart::Done(0)]));
+        assert!(matches!(restarts, [TimerRestart::CommitPending, TimerRestart::Restarted(2), TimerRestart::Restarted(0)]));
     }
 }

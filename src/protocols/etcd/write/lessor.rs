@@ -16,7 +16,7 @@ use prost::Message;
 
 use super::{
     leases::{LeaseClock, Leases},
-    lifecycle::Renewal,
+    lifecycle::LeaseRenewalResult,
     writer::Writer,
 };
 use crate::{
@@ -93,21 +93,21 @@ pub(super) async fn load_leases(
 /// Renews a lease. The TTL in the reply is zero if the lease does not exist.
 pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error> {
     loop {
-        let changed = writer.changed();
+        let changed = writer.state_changed();
         let now = writer.host().now();
         let renewal = writer.state().renew(id, now);
         match renewal {
-            Renewal::NoSequencer => return Err(Cause::NoLeader.into()),
-            Renewal::MustWait => {
+            LeaseRenewalResult::NoSequencer => return Err(Cause::NoLeader.into()),
+            LeaseRenewalResult::MustWait => {
                 probe!(
                     Etcd,
-                    writer.state().is_in_round(),
+                    writer.state().is_processing_jobs(),
                     "an etcd keep-alive waits for the commit that grants or ends its lease"
                 );
                 changed.await;
             }
-            Renewal::HasCheckpoint(row) => clear_checkpoint(writer, row).await?,
-            Renewal::Renewed { sequencer, ttl } => {
+            LeaseRenewalResult::HasCheckpoint(row) => clear_checkpoint(writer, row).await?,
+            LeaseRenewalResult::Renewed { sequencer, ttl } => {
                 let head = writer.cache.sync_head().await?;
                 planted!(EtcdConfirmAfterTakeover, let sequencer = head.sequencer);
                 if head.sequencer != sequencer {
@@ -130,7 +130,7 @@ async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
         then: vec![Step::Write(key, Edit::Put(lease_value(row.id, row.ttl)), Ttl::Forever)],
         otherwise: Vec::new(),
     };
-    writer.cache.storage().transact(program, SpacePolicy::Reserve).await?;
+    writer.cache.storage().transact(program, SpacePolicy::MayUseReserve).await?;
     let now = writer.host().now();
     let mut state = writer.state();
     state.leases.forget_checkpoint(row, now);
@@ -147,9 +147,9 @@ pub(super) async fn watch_for_outages(writer: &Writer, sequencer: u64) -> Infall
     loop {
         host.sleep(OUTAGE_CHECK_INTERVAL).await;
         if writer.state().leases.ids().len() == 0 {
-            writer.state().leases.record_available(host.now());
+            writer.state().leases.record_cluster_available(host.now());
         } else if can_ack_keep_alive(writer, sequencer).await {
-            writer.state().leases.record_available(host.now());
+            writer.state().leases.record_cluster_available(host.now());
             writer.wake_sequencer();
         }
     }
@@ -158,7 +158,7 @@ pub(super) async fn watch_for_outages(writer: &Writer, sequencer: u64) -> Infall
 /// Returns whether the holder of the next lease to expire could renew it right now.
 async fn can_ack_keep_alive(writer: &Writer, sequencer: u64) -> bool {
     let cache = &writer.cache;
-    let blocked = writer.state().leases.next_with_checkpoint();
+    let blocked = writer.state().leases.next_to_expire_if_checkpointed();
     // If the next lease to expire has a checkpoint, its keep-alive must write the lease row, which may be in a
     // different shard than the head (the keyspace's metadata row).
     let read_row = async {

@@ -15,7 +15,7 @@ use crate::format::rows::LeaseRow;
 
 /// A sequencer (the task that orders a keyspace's writes) counts as stalled after making no progress for a fixed
 /// timeout plus this many times its average commit latency.
-const STALL_COMMIT_FACTOR: u32 = 4;
+const STALL_COMMIT_LATENCY_FACTOR: u32 = 4;
 /// The smoothing factor of the moving average of the commit latency. Each new sample has a weight of one divided by
 /// this number.
 const COMMIT_TIME_SMOOTHING: u32 = 8;
@@ -35,7 +35,7 @@ enum Phase {
     /// The sequencer (the task that orders a keyspace's writes) is waiting for jobs.
     Idle,
     /// The sequencer (the task that orders a keyspace's writes) is evaluating and committing jobs.
-    InRound,
+    ProcessingJobs,
     /// The write sequencer has handed over its lease timers to another node, and is about to exit.
     Resigned,
 }
@@ -53,7 +53,7 @@ pub(super) enum WriteCapacity {
 
 /// The result of trying to renew a lease on this node.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Renewal {
+pub(super) enum LeaseRenewalResult {
     NoSequencer,
     /// The keep-alive must wait, because the leases are not loaded yet or the write sequencer's pending commit may
     /// grant or revoke this lease.
@@ -80,7 +80,7 @@ pub(super) struct SequencerState {
     /// checked for jobs.
     last_progress: Instant,
     /// The moving average of the commit latency.
-    commit_time: Duration,
+    average_commit_latency: Duration,
     /// The time until which the disks are assumed to be full.
     disk_full_until: Instant,
     /// Whether the log applier's last pass failed because the disk is full.
@@ -103,8 +103,8 @@ impl SequencerState {
         self.phase != Phase::NotRunning
     }
 
-    pub fn is_in_round(&self) -> bool {
-        self.phase == Phase::InRound
+    pub fn is_processing_jobs(&self) -> bool {
+        self.phase == Phase::ProcessingJobs
     }
 
     pub fn has_resigned(&self) -> bool {
@@ -114,7 +114,7 @@ impl SequencerState {
     /// Returns whether the write sequencer with the id `sequencer_id` is running on this node and has loaded its
     /// leases.
     pub fn is_active(&self, sequencer_id: u64) -> bool {
-        matches!(self.phase, Phase::Idle | Phase::InRound) && self.sequencer_id == sequencer_id
+        matches!(self.phase, Phase::Idle | Phase::ProcessingJobs) && self.sequencer_id == sequencer_id
     }
 
     /// Begins a takeover if no sequencer (the task that orders a keyspace's writes) is running. Returns whether the
@@ -137,14 +137,14 @@ impl SequencerState {
     }
 
     pub fn begin_round(&mut self) {
-        self.transition(Phase::Idle, Phase::InRound);
+        self.transition(Phase::Idle, Phase::ProcessingJobs);
     }
 
     /// Ends a round, the evaluation and commit of one batch of jobs, once its outcome is known. Returns whether
     /// keep-alives may be waiting for that outcome.
     pub fn end_round(&mut self) -> bool {
-        self.transition(Phase::InRound, Phase::Idle);
-        self.leases.clear_changing()
+        self.transition(Phase::ProcessingJobs, Phase::Idle);
+        self.leases.clear_changing_leases()
     }
 
     pub fn record_progress(&mut self, now: Instant) {
@@ -153,14 +153,14 @@ impl SequencerState {
 
     /// Records a successful commit with the latency `latency`.
     pub fn record_commit(&mut self, latency: Duration, now: Instant) {
-        self.commit_time = (self.commit_time * (COMMIT_TIME_SMOOTHING - 1) + latency) / COMMIT_TIME_SMOOTHING;
+        self.average_commit_latency = (self.average_commit_latency * (COMMIT_TIME_SMOOTHING - 1) + latency) / COMMIT_TIME_SMOOTHING;
         self.last_progress = now;
     }
 
     /// Returns whether the sequencer (the task that orders a keyspace's writes) has made no progress for longer than
     /// `timeout` plus a multiple of its average commit latency.
     pub fn is_stalled(&self, timeout: Duration, now: Instant) -> bool {
-        now.since(self.last_progress) > timeout + self.commit_time * STALL_COMMIT_FACTOR
+        now.since(self.last_progress) > timeout + self.average_commit_latency * STALL_COMMIT_LATENCY_FACTOR
     }
 
     /// Records that the sequencer (the task that orders a keyspace's writes) has exited, so that the next job starts a
@@ -189,18 +189,18 @@ impl SequencerState {
     /// Returns the next value of [`crate::format::rows::Head::lease_time`], if the write sequencer with the id
     /// `sequencer_id` is active and uses lease checkpoints.
     pub fn lease_time(&self, sequencer_id: u64, now: Instant) -> Option<u64> {
-        self.leases.clock_millis(now).filter(|_| self.is_active(sequencer_id))
+        self.leases.lease_clock_millis(now).filter(|_| self.is_active(sequencer_id))
     }
 
     /// Tries to restart the timer of the lease `id`.
-    pub fn renew(&mut self, id: i64, now: Instant) -> Renewal {
+    pub fn renew(&mut self, id: i64, now: Instant) -> LeaseRenewalResult {
         match self.phase {
-            Phase::NotRunning => Renewal::NoSequencer,
-            Phase::TakingOver | Phase::Resigned => Renewal::MustWait,
-            Phase::Idle | Phase::InRound => match self.leases.renew(id, now) {
-                TimerRestart::Done(ttl) => Renewal::Renewed { sequencer: self.sequencer_id, ttl },
-                TimerRestart::CommitPending => Renewal::MustWait,
-                TimerRestart::HasCheckpoint(row) => Renewal::HasCheckpoint(row),
+            Phase::NotRunning => LeaseRenewalResult::NoSequencer,
+            Phase::TakingOver | Phase::Resigned => LeaseRenewalResult::MustWait,
+            Phase::Idle | Phase::ProcessingJobs => match self.leases.renew(id, now) {
+                TimerRestart::Restarted(ttl) => LeaseRenewalResult::Renewed { sequencer: self.sequencer_id, ttl },
+                TimerRestart::CommitPending => LeaseRenewalResult::MustWait,
+                TimerRestart::HasCheckpoint(row) => LeaseRenewalResult::HasCheckpoint(row),
             },
         }
     }
@@ -254,7 +254,7 @@ mod tests {
     fn active_sequencer() -> SequencerState {
         let mut state = SequencerState::default();
         assert!(state.try_start() && !state.try_start());
-        assert_eq!(state.renew(7, at(0)), Renewal::MustWait);
+        assert_eq!(state.renew(7, at(0)), LeaseRenewalResult::MustWait);
         let mut leases = Leases::new(None, at(0));
         leases.start(LeaseRow { id: 7, ttl: 10, checkpoint: None }, None, at(0));
         state.activate(5, leases, at(0));
@@ -264,9 +264,9 @@ mod tests {
     #[test]
     fn a_sequencer_that_has_resigned_renews_no_lease() {
         let mut state = active_sequencer();
-        assert_eq!(state.renew(7, at(500)), Renewal::Renewed { sequencer: 5, ttl: 10 });
+        assert_eq!(state.renew(7, at(500)), LeaseRenewalResult::Renewed { sequencer: 5, ttl: 10 });
         assert_eq!(state.resign(5, at(1000)), [(7, Duration::from_millis(9500))].into());
-        assert!(!matches!(state.renew(7, at(1001)), Renewal::Renewed { .. }));
+        assert!(!matches!(state.renew(7, at(1001)), LeaseRenewalResult::Renewed { .. }));
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub(crate) struct ApplyProgress {
     /// The size of the unapplied log, in bytes, at which client writes must wait. It is half of the cache of recent log
     /// rows, so that the backlog normally stays cached.
     backlog_bytes_max: usize,
-    part_bytes: usize,
+    log_part_bytes_max: usize,
 }
 
 /// The mutable part of an [`ApplyProgress`].
@@ -37,7 +37,7 @@ struct ProgressState {
     unapplied: VecDeque<(i64, usize)>,
     backlog_bytes: usize,
     /// The revision before which the log has been removed.
-    trimmed: i64,
+    log_trimmed_to_revision: i64,
     /// The failed commit attempts whose [staged parts](crate::format::rows::LogRow::parts) must be removed, because no
     /// log row can refer to them anymore.
     abandoned: Vec<AbandonedAttempts>,
@@ -49,10 +49,10 @@ impl ProgressState {
         self.backlog_bytes += bytes;
     }
 
-    fn next_trim(&self) -> Option<i64> {
+    fn next_trim_revision(&self) -> Option<i64> {
         // Trim only up to the applied revision that has been committed, not the newer one in memory. Other nodes, and a
         // successor after a failover, replay the log from the committed one.
-        Some(self.head.compacted.min(self.head.applied)).filter(|bound| *bound > self.trimmed)
+        Some(self.head.compacted.min(self.head.applied)).filter(|bound| *bound > self.log_trimmed_to_revision)
     }
 }
 
@@ -60,8 +60,8 @@ impl ProgressState {
 /// commit count below `commits`.
 #[derive(Clone, Copy)]
 pub(super) struct AbandonedAttempts {
-    pub revision: i64,
-    pub commits: u64,
+    pub head_revision: i64,
+    pub commit_count_bound: u64,
 }
 
 impl ApplyProgress {
@@ -73,7 +73,7 @@ impl ApplyProgress {
             applied: head.applied,
             unapplied: VecDeque::new(),
             backlog_bytes: 0,
-            trimmed: 1,
+            log_trimmed_to_revision: 1,
             abandoned: Vec::new(),
         };
         let progress = ApplyProgress {
@@ -82,7 +82,7 @@ impl ApplyProgress {
             backlog_ready: Notify::new(),
             has_rows_to_trim: Notify::new(),
             backlog_bytes_max: cache.tail_bytes().div_ceil(2).max(1),
-            part_bytes: cache.limits().part_bytes,
+            log_part_bytes_max: cache.limits().part_bytes,
         };
         let mut done = head.applied;
         while done < head.revision
@@ -105,7 +105,7 @@ impl ApplyProgress {
     /// commit take no room in the log cache, so they count for at most half of the backlog limit. One commit of any
     /// size therefore does not block writes, but two large ones do.
     fn backlog_bytes_of(&self, batch: &LogBatch) -> usize {
-        batch.bytes + (batch.row.parts.len() * self.part_bytes).min(self.backlog_bytes_max / 2)
+        batch.bytes + (batch.row.parts.len() * self.log_part_bytes_max).min(self.backlog_bytes_max / 2)
     }
 
     fn lock(&self) -> MutexGuard<'_, ProgressState> {
@@ -117,17 +117,17 @@ impl ApplyProgress {
     }
 
     /// Returns the number of log bytes that the log applier processes in one pass.
-    pub fn pass_bytes(&self) -> usize {
+    pub fn bytes_per_apply_pass(&self) -> usize {
         self.backlog_bytes_max / 2
     }
 
     /// Returns the last revision of the log applier's next pass, which includes at least one commit.
-    pub fn end_of_pass(&self) -> i64 {
+    pub fn last_revision_of_next_pass(&self) -> i64 {
         let state = self.lock();
         let mut bytes = 0;
         let last = state.unapplied.iter().find(|(_, more)| {
             bytes += more;
-            bytes >= self.pass_bytes()
+            bytes >= self.bytes_per_apply_pass()
         });
         last.map_or(state.head.revision, |(revision, _)| *revision)
     }
@@ -138,7 +138,7 @@ impl ApplyProgress {
     }
 
     /// Records a commit, and wakes the tasks that apply and trim the log as needed.
-    pub fn committed(&self, head: &Head, batch: Option<&LogBatch>) {
+    pub fn record_commit(&self, head: &Head, batch: Option<&LogBatch>) {
         let mut state = self.lock();
         state.head = head.clone();
         if let Some(batch) = batch {
@@ -147,7 +147,7 @@ impl ApplyProgress {
         if state.backlog_bytes >= self.backlog_bytes_max / 4 {
             self.backlog_ready.notify_one();
         }
-        if state.next_trim().is_some() {
+        if state.next_trim_revision().is_some() {
             self.has_rows_to_trim.notify_one();
         }
         self.committed.notify_one();
@@ -156,33 +156,33 @@ impl ApplyProgress {
     /// Schedules the removal of the [part rows](crate::format::rows::LogRow::parts) that earlier commit attempts wrote
     /// at the revision of `head`. Those attempts have failed, because `head` was committed after them and still has the
     /// same revision.
-    pub fn abandon_parts(&self, head: &Head) {
-        self.lock().abandoned.push(AbandonedAttempts { revision: head.revision, commits: head.commits });
+    pub fn abandon_failed_commit_parts(&self, head: &Head) {
+        self.lock().abandoned.push(AbandonedAttempts { head_revision: head.revision, commit_count_bound: head.commits });
         self.has_rows_to_trim.notify_one();
     }
 
     /// Returns the oldest failed commit attempts whose [part rows](crate::format::rows::LogRow::parts) still have to be
     /// removed.
-    pub fn abandoned(&self) -> Option<AbandonedAttempts> {
+    pub fn oldest_abandoned_attempts(&self) -> Option<AbandonedAttempts> {
         self.lock().abandoned.first().copied()
     }
 
-    pub fn pop_abandoned(&self) {
+    pub fn pop_abandoned_attempts(&self) {
         self.lock().abandoned.remove(0);
     }
 
     /// Returns the revision before which the log has been removed.
-    pub fn trimmed(&self) -> i64 {
-        self.lock().trimmed
+    pub fn trimmed_revision(&self) -> i64 {
+        self.lock().log_trimmed_to_revision
     }
 
     /// Returns the revision before which the log may be trimmed, or `None` if there is nothing new to trim.
-    pub fn next_trim(&self) -> Option<i64> {
-        self.lock().next_trim()
+    pub fn next_trim_revision(&self) -> Option<i64> {
+        self.lock().next_trim_revision()
     }
 
-    pub fn record_trimmed(&self, bound: i64) {
-        self.lock().trimmed = bound;
+    pub fn record_trimmed_revision(&self, bound: i64) {
+        self.lock().log_trimmed_to_revision = bound;
     }
 
     /// Resolves when more of the log may be trimmed, or when a failed commit attempt may have left rows to remove.

@@ -34,7 +34,7 @@ pub(super) struct Proposal<'a> {
     pub draft: Draft<'a>,
     /// The leases that the commit grants (`Some` with the TTL) or revokes (`None`), by id.
     pub lease_changes: BTreeMap<i64, Option<i64>>,
-    pub compacted: i64,
+    pub compacted_revision: i64,
 }
 
 /// Returns the TTL of the lease `id`, or `None` if the lease does not exist once `changes` are applied.
@@ -46,7 +46,7 @@ impl<'a> Proposal<'a> {
     /// Returns an empty proposal for the commit that follows `head`.
     pub fn new(writer: &'a Writer, head: &Head) -> Proposal<'a> {
         let draft = Draft::new(View::for_sequencer(&writer.cache, head.clone(), writer));
-        Proposal { writer, draft, lease_changes: BTreeMap::new(), compacted: head.compacted }
+        Proposal { writer, draft, lease_changes: BTreeMap::new(), compacted_revision: head.compacted }
     }
 
     /// Evaluates a prefix of `batch` and returns one result per evaluated job. Stops early if the commit has reached
@@ -111,14 +111,14 @@ impl<'a> Proposal<'a> {
                 let has_lease = |id| ttl_of(id, self.writer, &self.lease_changes).is_some();
                 reply.txn = Some(txn::run(&mut self.draft, request, &has_lease).await?);
             }
-            Command::Compact(revision) if *revision <= self.compacted => return Err(Cause::Compacted.into()),
+            Command::Compact(revision) if *revision <= self.compacted_revision => return Err(Cause::Compacted.into()),
             Command::Compact(revision) if *revision > self.draft.revision().await? => {
                 return Err(Cause::FutureRevision.into());
             }
-            Command::Compact(revision) => self.compacted = *revision,
+            Command::Compact(revision) => self.compacted_revision = *revision,
             Command::Grant(request) => reply = self.grant(request)?,
             Command::Revoke(id) => Box::pin(self.revoke(*id)).await?,
-            Command::LimitedRevoke(request) => Box::pin(self.revoke_limited(request)).await?,
+            Command::RevokeLeaseWithinPrefixes(request) => Box::pin(self.revoke_if_within_prefixes(request)).await?,
             Command::TimeToLive(request) => reply = Box::pin(self.time_to_live(request)).await?,
             Command::Leases(_) => {
                 reply.leases =
@@ -126,11 +126,11 @@ impl<'a> Proposal<'a> {
                 reply.leases.extend(self.lease_changes.iter().filter(|(_, ttl)| ttl.is_some()).map(|(id, _)| id));
             }
             Command::KeepAlive(_)
-            | Command::Follow(_)
-            | Command::Url(_)
+            | Command::PollForRevisionAfter(_)
+            | Command::GetClientUrl(_)
             | Command::Repair(_)
             | Command::Resign(_)
-            | Command::Watchers(_)
+            | Command::CountWatchers(_)
             | Command::Writes(_) => {
                 unreachable!("this command is never evaluated as part of a commit")
             }
@@ -174,7 +174,7 @@ impl<'a> Proposal<'a> {
         self.delete_lease(LeasedKeys::for_lease(&self.draft, id).await?).await
     }
 
-    async fn revoke_limited(&mut self, LimitedRevoke { id, prefixes }: &LimitedRevoke) -> Result<(), Error> {
+    async fn revoke_if_within_prefixes(&mut self, LimitedRevoke { id, prefixes }: &LimitedRevoke) -> Result<(), Error> {
         self.ttl_of(*id).ok_or(Cause::LeaseNotFound)?;
         if !LeasedKeys::all_have_prefix(&mut self.draft, *id, prefixes).await? {
             return Err(Cause::PermissionDenied.into());

@@ -37,7 +37,7 @@ pub(super) struct SequencerLocator {
     failed_sequencer: Option<u64>,
     /// Whether the leader of the shard with the keyspace's head (metadata) row declined to take over, so that the next
     /// attempt goes to the known write sequencer.
-    skips_leader: bool,
+    has_leader_declined_takeover: bool,
 }
 
 impl SequencerLocator {
@@ -56,7 +56,7 @@ impl SequencerLocator {
         let host = writer.host();
         let leader = |failures| host.leader_of(&writer.cache.rows.head(), failures);
         let Some(node) = self.known_node(&writer.cache) else { return leader(self.failures) };
-        if self.skips_leader {
+        if self.has_leader_declined_takeover {
             return Some(node);
         }
         leader(0).or(Some(node))
@@ -79,7 +79,7 @@ impl SequencerLocator {
         let is_successor = self.known_node(cache).is_some_and(|node| Some(node) != target);
         let outcome = match target {
             None => Err(Cause::NoLeader.into()),
-            Some(node) if node == writer.host().identity().1 => execute(writer, command.clone(), timeout).await,
+            Some(node) if node == writer.host().cluster_and_node_id().1 => execute(writer, command.clone(), timeout).await,
             Some(node) => {
                 probe!(Etcd, !command.is_idempotent(), "an etcd write goes to the sequencer on another node");
                 forward::send(writer, node, command, timeout).await
@@ -89,11 +89,11 @@ impl SequencerLocator {
             // Either the current sequencer (the task that orders the keyspace's writes) is alive but busy, or the shard
             // leader that was asked could not take over from it. Send the next attempt to the current sequencer's node.
             Err(error) if error.is(Cause::Busy) || error.is_transient() && is_successor => {
-                SequencerLocator { skips_leader: true, ..SequencerLocator::default() }
+                SequencerLocator { has_leader_declined_takeover: true, ..SequencerLocator::default() }
             }
             Err(error) if error.is_transient() => {
                 let failures = if self.failed_sequencer == sequencer { self.failures + 1 } else { 0 };
-                SequencerLocator { failures, failed_sequencer: sequencer, skips_leader: false }
+                SequencerLocator { failures, failed_sequencer: sequencer, has_leader_declined_takeover: false }
             }
             _ => SequencerLocator::default(),
         };
@@ -141,12 +141,12 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
     if let Command::Resign(sequencer_id) = command {
         let is_active = writer.state().is_active(sequencer_id);
         let reply =
-            if is_active { sequencer::submit_and_wait(writer, command, handover::ROUND_TIMEOUT).await } else { None };
+            if is_active { sequencer::submit_and_wait(writer, command, handover::FINISH_BATCH_TIMEOUT).await } else { None };
         // If the sequencer (the task that orders a keyspace's writes) has exited in the meantime, its lease timers are
         // still there to be handed over.
         return reply.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, sequencer_id));
     }
-    if !writer.has_sequencer() && host.leader_of(&cache.rows.head(), 0) != Some(host.identity().1) {
+    if !writer.has_sequencer() && host.leader_of(&cache.rows.head(), 0) != Some(host.cluster_and_node_id().1) {
         return Err(Cause::NoLeader.into());
     }
     if let Command::Writes(all) = command {
@@ -156,7 +156,7 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
         sequencer::submit(writer, None);
         return host.with_timeout(timeout, lessor::keep_alive(writer, id)).await.unwrap_or(Err(Error::UNKNOWN));
     }
-    if let Command::Follow(revision) = command {
+    if let Command::PollForRevisionAfter(revision) = command {
         sequencer::submit(writer, None);
         cache.wait_for_revision_after(revision, FOLLOW_TIMEOUT).await;
         return Ok(Reply { head: cache.cached_head().map(Box::new), ..Reply::default() });

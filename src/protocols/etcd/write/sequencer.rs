@@ -97,7 +97,7 @@ struct Sequencer<'a> {
     committer: Committer<'a>,
     /// Whether lease expiries filled the last commit and left no room for any job. If so, the next commit is reserved
     /// for jobs.
-    were_jobs_crowded_out: bool,
+    did_expiries_fill_last_commit: bool,
 }
 
 impl<'a> Sequencer<'a> {
@@ -105,14 +105,14 @@ impl<'a> Sequencer<'a> {
         let cache = &*writer.cache;
         let began = writer.host().now();
         let before = cache.sync_head().await?;
-        let remaining = handover::request_resignation(writer, &before, began).await?;
+        let remaining = handover::ask_sequencer_to_resign(writer, &before, began).await?;
         buggify!(Etcd, "etcd-takeover-late");
         let committer = Committer::take_over(writer, before.sequencer).await?;
         // Start the lease timers only after the commit that takes over the keyspace. Until then, the predecessor could
         // still acknowledge keep-alives.
         let leases = lessor::load_leases(cache, committer.head(), remaining).await?;
         writer.activate(committer.head().sequencer, leases);
-        Ok(Sequencer { writer, committer, were_jobs_crowded_out: false })
+        Ok(Sequencer { writer, committer, did_expiries_fill_last_commit: false })
     }
 
     /// Evaluates and commits batches of commands until this task must exit, and returns the reason.
@@ -153,7 +153,7 @@ impl<'a> Sequencer<'a> {
                 self.writer.state().begin_round();
                 // Call `end_round` only on success, because it unblocks the keep-alives that wait for this commit. A
                 // failed commit may still take effect, so they must wait until this task has exited.
-                self.run_round(jobs, capacity, now).await.map(|()| self.writer.end_round())
+                self.run_round(jobs, capacity, now).await.map(|()| self.writer.finish_job_batch())
             } else if now >= next_tick {
                 next_tick = now + now.since(began).min(TICK_INTERVAL);
                 self.committer.tick(now.since(began)).await
@@ -176,18 +176,18 @@ impl<'a> Sequencer<'a> {
     async fn run_round(&mut self, jobs: &mut Jobs, capacity: WriteCapacity, now: Instant) -> Result<(), Error> {
         let is_full = capacity == WriteCapacity::DiskFull;
         let mut proposal = Proposal::new(self.writer, self.committer.head());
-        let may_expire = capacity == WriteCapacity::Available && (jobs.batch.is_empty() || !self.were_jobs_crowded_out);
+        let may_expire = capacity == WriteCapacity::Available && (jobs.batch.is_empty() || !self.did_expiries_fill_last_commit);
         let expired = if may_expire { proposal.expire_leases(now).await } else { Ok(()) };
         let mut results = if expired.is_ok() { proposal.evaluate(&jobs.batch).await } else { Vec::new() };
-        self.were_jobs_crowded_out = may_expire && results.is_empty() && !jobs.batch.is_empty();
+        self.did_expiries_fill_last_commit = may_expire && results.is_empty() && !jobs.batch.is_empty();
         jobs.requeue_from(results.len());
-        let Proposal { draft, lease_changes, compacted, .. } = proposal;
+        let Proposal { draft, lease_changes, compacted_revision: compacted, .. } = proposal;
         probe!(
             Etcd,
             results.len() > 1 && !lease_changes.is_empty(),
             "an etcd commit changes a lease beside other commands"
         );
-        let has_parts = draft.has_parts();
+        let has_parts = draft.has_staged_part_rows();
         if is_no_space(&expired) {
             drop(draft);
             return self.abandon_on_full_disk(has_parts).await;
@@ -209,7 +209,7 @@ impl<'a> Sequencer<'a> {
             }
             Some(row) if is_full && !self.charge_disk_reserve(&row) => Err(Cause::NoSpace.into()),
             row => {
-                let space = if adds_rows && !is_full { SpacePolicy::Free } else { SpacePolicy::Reserve };
+                let space = if adds_rows && !is_full { SpacePolicy::OutsideReserve } else { SpacePolicy::MayUseReserve };
                 jobs.is_commit_sent = true;
                 self.commit(row, lease_changes, compacted, space).await
             }
@@ -242,7 +242,7 @@ impl<'a> Sequencer<'a> {
         let rows = self.writer.state().leases.take_checkpoints(now, CHECKPOINTS_MAX, rollbacks);
         let writes = rows.iter().map(|row| (cache.rows.lease(row.id), Edit::Put(row.encode_to_vec().into())));
         let outcome =
-            self.committer.commit(self.committer.next_head(), None, writes.collect(), SpacePolicy::Free).await;
+            self.committer.commit(self.committer.next_head(), None, writes.collect(), SpacePolicy::OutsideReserve).await;
         if is_no_space(&outcome) {
             let mut state = self.writer.state();
             state.record_full_disk(now);
@@ -250,7 +250,7 @@ impl<'a> Sequencer<'a> {
         } else {
             outcome?;
         }
-        self.writer.end_round();
+        self.writer.finish_job_batch();
         Ok(())
     }
 
@@ -290,7 +290,7 @@ impl<'a> Sequencer<'a> {
         self.committer.commit(next, row.map(|row| row.encode_to_vec().into()), writes, space).await?;
         let now = self.writer.host().now();
         let mut state = self.writer.state();
-        if space == SpacePolicy::Free {
+        if space == SpacePolicy::OutsideReserve {
             state.reset_disk_reserve_usage();
         }
         for (id, ttl) in leases {

@@ -23,7 +23,7 @@ use crate::{
 
 /// The number of rows removed by the first transaction. It is small because a key scan does not reveal row sizes, and
 /// the transaction may have to read rows of several megabytes.
-const FIRST_REMOVAL_ROWS: usize = 8;
+const FIRST_TRIM_BATCH_ROWS: usize = 8;
 /// The delay before a failed read or removal is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long log rows are kept after their compaction, so that watchers that are keeping up still receive their events.
@@ -37,7 +37,7 @@ pub(super) struct Trimmer<'a> {
     sequencer_id: u64,
     /// The revision before which all [part rows](crate::format::rows::LogRow::parts) of large commits have been
     /// removed.
-    parts_trimmed_to: i64,
+    commit_parts_trimmed_to: i64,
     /// The number of rows to remove in the next transaction. It doubles after a fast removal, and shrinks after a slow
     /// or failed one.
     removal_rows: usize,
@@ -49,8 +49,8 @@ impl<'a> Trimmer<'a> {
             cache,
             progress,
             sequencer_id,
-            parts_trimmed_to: 0,
-            removal_rows: FIRST_REMOVAL_ROWS.min(TXN_KEYS_MAX.get()),
+            commit_parts_trimmed_to: 0,
+            removal_rows: FIRST_TRIM_BATCH_ROWS.min(TXN_KEYS_MAX.get()),
         }
     }
 
@@ -58,11 +58,11 @@ impl<'a> Trimmer<'a> {
     pub async fn run(mut self) -> Infallible {
         let rows = &self.cache.rows;
         loop {
-            while let Some(AbandonedAttempts { revision, commits }) = self.progress.abandoned() {
-                self.remove(rows.part(revision, 0, 0), rows.part(revision, commits, 0)).await;
-                self.progress.pop_abandoned();
+            while let Some(AbandonedAttempts { head_revision: revision, commit_count_bound: commits }) = self.progress.oldest_abandoned_attempts() {
+                self.remove(rows.staged_part_key(revision, 0, 0), rows.staged_part_key(revision, commits, 0)).await;
+                self.progress.pop_abandoned_attempts();
             }
-            match self.progress.next_trim() {
+            match self.progress.next_trim_revision() {
                 Some(bound) => self.trim(bound).await,
                 None => self.progress.wait_for_rows_to_trim().await,
             }
@@ -73,17 +73,17 @@ impl<'a> Trimmer<'a> {
     async fn trim(&mut self, bound: i64) {
         let rows = &self.cache.rows;
         self.cache.host().sleep(TRIM_DELAY).await;
-        self.remove(rows.log(self.progress.trimmed()), rows.log(bound)).await;
-        let first_parts = self.parts_trim_bound(bound, &self.progress.head()).await.max(self.parts_trimmed_to);
-        self.remove(rows.part(self.parts_trimmed_to, 0, 0), rows.part(first_parts, 0, 0)).await;
-        self.parts_trimmed_to = first_parts;
-        self.progress.record_trimmed(bound);
+        self.remove(rows.log(self.progress.trimmed_revision()), rows.log(bound)).await;
+        let first_parts = self.oldest_needed_part_revision(bound, &self.progress.head()).await.max(self.commit_parts_trimmed_to);
+        self.remove(rows.staged_part_key(self.commit_parts_trimmed_to, 0, 0), rows.staged_part_key(first_parts, 0, 0)).await;
+        self.commit_parts_trimmed_to = first_parts;
+        self.progress.record_trimmed_revision(bound);
     }
 
     /// Returns the lowest revision whose [part rows](crate::format::rows::LogRow::parts) (the overflow rows of large
     /// commits) must be kept when trimming the log to `bound`. It is below `bound`, because part rows are keyed by the
     /// revision that precedes their commit.
-    async fn parts_trim_bound(&self, bound: i64, head: &Head) -> i64 {
+    async fn oldest_needed_part_revision(&self, bound: i64, head: &Head) -> i64 {
         loop {
             match self.cache.read_log(bound - 1, head).await {
                 Ok(batches) => return batches[0].row.after,

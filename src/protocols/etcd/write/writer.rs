@@ -27,7 +27,7 @@ pub(crate) struct Writer {
     work_available: Notify,
     /// Notified when a sequencer (the task that orders a keyspace's writes) takes over, resigns or exits, and after a
     /// commit that has changed leases.
-    changed: Notify,
+    sequencer_or_leases_changed: Notify,
     pub(super) outbox: Outbox,
 }
 
@@ -38,7 +38,7 @@ impl Writer {
             state: Mutex::default(),
             inbox: Mutex::default(),
             work_available: Notify::new(),
-            changed: Notify::new(),
+            sequencer_or_leases_changed: Notify::new(),
             outbox: Outbox::default(),
         }
     }
@@ -86,12 +86,12 @@ impl Writer {
     pub(super) fn activate(&self, sequencer_id: u64, leases: Leases) {
         let now = self.host().now();
         self.state().activate(sequencer_id, leases, now);
-        self.changed.notify_waiters();
+        self.sequencer_or_leases_changed.notify_waiters();
     }
 
-    pub(super) fn end_round(&self) {
+    pub(super) fn finish_job_batch(&self) {
         if self.state().end_round() {
-            self.changed.notify_waiters();
+            self.sequencer_or_leases_changed.notify_waiters();
         }
     }
 
@@ -100,14 +100,14 @@ impl Writer {
     pub(super) fn resign(&self, sequencer_id: u64) -> BTreeMap<i64, Duration> {
         let now = self.host().now();
         let remaining = self.state().resign(sequencer_id, now);
-        self.changed.notify_waiters();
+        self.sequencer_or_leases_changed.notify_waiters();
         remaining
     }
 
     /// Resolves when the sequencer (the task that orders a keyspace's writes) has resigned.
     pub(super) async fn resigned(&self) {
         loop {
-            let changed = self.changed();
+            let changed = self.state_changed();
             if self.state().has_resigned() {
                 return;
             }
@@ -122,13 +122,13 @@ impl Writer {
         state.on_exit(is_replaced);
         self.take_jobs(jobs);
         drop(state);
-        self.changed.notify_waiters();
+        self.sequencer_or_leases_changed.notify_waiters();
     }
 
     /// Resolves at the next state change that may unblock a keep-alive. Call this before checking [`Self::state`], so
     /// that no change is missed.
-    pub(super) fn changed(&self) -> impl Future<Output = ()> {
-        self.changed.notified()
+    pub(super) fn state_changed(&self) -> impl Future<Output = ()> {
+        self.sequencer_or_leases_changed.notified()
     }
 }
 

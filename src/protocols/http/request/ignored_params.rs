@@ -46,7 +46,7 @@ fn name_for_warning(pair: &str) -> String {
 fn is_harmless(path: &str, pair: &str) -> bool {
     let (name, value) = name_and_value(pair);
     if path == "/status" {
-        return !resembles_can_stop(name);
+        return !resembles_can_stop_param(name);
     }
     // Ignore the cache-busting parameter `_` only if its value is numeric. Any other value may be the tail of an
     // unescaped key, or hide a wrongly joined parameter, as in `?_=1?ttl=3s`.
@@ -54,9 +54,9 @@ fn is_harmless(path: &str, pair: &str) -> bool {
 }
 
 /// Returns whether `name` looks like `can-stop`, allowing for case, punctuation, typos and a suffix.
-fn resembles_can_stop(name: &str) -> bool {
-    const WORD: &str = "canstop";
+fn resembles_can_stop_param(name: &str) -> bool {
+    const LETTERS_OF_CAN_STOP: &str = "canstop";
     let letters = percent_decode_str(name).filter(u8::is_ascii_alphanumeric).take(NAME_CHARS_MAX);
     let name: String = letters.map(|letter| char::from(letter.to_ascii_lowercase())).collect();
-    name.starts_with(WORD) || name.len().abs_diff(WORD.len()) <= 1 && strsim::osa_distance(&name, WORD) <= 2
+    name.starts_with(LETTERS_OF_CAN_STOP) || name.len().abs_diff(LETTERS_OF_CAN_STOP.len()) <= 1 && strsim::osa_distance(&name, LETTERS_OF_CAN_STOP) <= 2
 }

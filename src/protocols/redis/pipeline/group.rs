@@ -37,7 +37,7 @@ pub(super) struct PipelinedCommand<'a> {
 }
 
 impl<'a> PipelinedCommand<'a> {
-    pub fn describe(commands: &'a [(CommandName, PerKeyCommand)], batch: &CommandBatch) -> Vec<PipelinedCommand<'a>> {
+    pub fn from_commands(commands: &'a [(CommandName, PerKeyCommand)], batch: &CommandBatch) -> Vec<PipelinedCommand<'a>> {
         let keys = commands.iter().flat_map(|(_, (parts, _))| parts).map(|(key, _)| key);
         let mut shards = batch.gateway.shards_of(keys).into_iter();
         let clock = batch.clock();
@@ -75,16 +75,16 @@ fn passes_access_and_size_checks((parts, _): &PerKeyCommand, gateway: &Gateway) 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RepeatedWriteSupport {
     /// Only transactions without conditions may write a key more than once.
-    Unconditional,
-    Conditional,
+    UnconditionalOnly,
+    AllTransactions,
 }
 
 impl RepeatedWriteSupport {
     pub fn for_cluster(gateway: &Gateway) -> RepeatedWriteSupport {
         if gateway.supports_version(ClusterVersion::SAFE_DEFAULTS) {
-            RepeatedWriteSupport::Conditional
+            RepeatedWriteSupport::AllTransactions
         } else {
-            RepeatedWriteSupport::Unconditional
+            RepeatedWriteSupport::UnconditionalOnly
         }
     }
 }
@@ -126,7 +126,7 @@ impl CommandGroup {
             let can_run = if longer.is_one_shard {
                 // Keep multi-key writes out of a group that writes a key twice. A shard runs such a group step by step
                 // and may stop after any step, which would break the atomicity of an `MSET`.
-                let is_supported = supported == RepeatedWriteSupport::Conditional || are_all_plain;
+                let is_supported = supported == RepeatedWriteSupport::AllTransactions || are_all_plain;
                 !longer.has_repeated_writes || is_supported && !has_multi_key_write
             } else {
                 // A multi-shard transaction applies only one change per key, so watchers would miss the first of two
@@ -143,7 +143,7 @@ impl CommandGroup {
 
     /// Returns whether the shard runs this group of commands one write at a time, so that each write gets its own
     /// version and watch event.
-    pub(super) fn is_stepwise(&self) -> bool {
+    pub(super) fn runs_writes_one_by_one(&self) -> bool {
         self.is_one_shard && self.has_repeated_writes
     }
 }
@@ -195,12 +195,12 @@ pub(super) mod tests {
             supported,
             CLOCK,
         );
-        (group.commands, group.is_stepwise())
+        (group.commands, group.runs_writes_one_by_one())
     }
 
     #[test]
     fn multi_shard_group_ends_before_a_key_gets_a_second_value() {
-        let first = |pipeline| first_group(pipeline, RepeatedWriteSupport::Conditional);
+        let first = |pipeline| first_group(pipeline, RepeatedWriteSupport::AllTransactions);
         assert_eq!(first("SET a 1; EXPIRE a 9; GET a; MSET b 1 c 1; INCR a"), (4, false));
         assert_eq!(first("SET a 1; SET b 1; EXPIRE a -1"), (2, false));
         assert_eq!(first("INCR a; INCR a; SET b 1"), (2, true));
@@ -209,10 +209,10 @@ pub(super) mod tests {
     #[test]
     fn repeated_writes_run_stepwise_if_the_cluster_version_allows() {
         let pipeline = "INCR a; INCR a; GET a; SET a 1 NX; MSET a1 1 a2 1";
-        assert_eq!(first_group(pipeline, RepeatedWriteSupport::Conditional), (4, true));
-        assert_eq!(first_group(pipeline, RepeatedWriteSupport::Unconditional), (2, true));
+        assert_eq!(first_group(pipeline, RepeatedWriteSupport::AllTransactions), (4, true));
+        assert_eq!(first_group(pipeline, RepeatedWriteSupport::UnconditionalOnly), (2, true));
         assert_eq!(
-            first_group("MSET a1 1 a2 1; GET a1; SET a3 1; SET a1 2", RepeatedWriteSupport::Conditional),
+            first_group("MSET a1 1 a2 1; GET a1; SET a3 1; SET a1 2", RepeatedWriteSupport::AllTransactions),
             (3, false)
         );
     }

@@ -58,7 +58,7 @@ impl Pipeline {
     /// Runs the commands in rounds. Each round attempts one atomic group of commands from each lane (an independent
     /// command sequence of the pipeline), and then writes the replies in order, up to the first that is still missing.
     async fn run_in_groups(self, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) -> io::Result<()> {
-        let commands = PipelinedCommand::describe(&self.commands, batch);
+        let commands = PipelinedCommand::from_commands(&self.commands, batch);
         let lanes = lanes::split_into_lanes(&commands, batch.pipeline_limits.order);
         let mut lanes: Vec<&[&PipelinedCommand]> = lanes.iter().map(Vec::as_slice).collect();
         let mut replies: Vec<Option<ReservedReply>> = commands.iter().map(|_| None).collect();

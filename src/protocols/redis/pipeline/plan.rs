@@ -69,7 +69,7 @@ pub(super) struct GroupPlan {
     pub reply_bytes: usize,
     /// How many more bytes the commands write than they were sent with, for example through the zero padding of
     /// `SETRANGE`.
-    pub grown_bytes: usize,
+    pub write_amplification_bytes: usize,
 }
 
 impl GroupPlan {
@@ -95,15 +95,15 @@ impl GroupPlan {
             steps: Vec::new(),
             cumulative_steps: Vec::with_capacity(commands.len()),
             reply_bytes: 0,
-            grown_bytes: 0,
+            write_amplification_bytes: 0,
         };
         for command in commands {
-            let before = (plan.parts.len(), plan.steps.len(), plan.reply_bytes, plan.grown_bytes);
+            let before = (plan.parts.len(), plan.steps.len(), plan.reply_bytes, plan.write_amplification_bytes);
             let is_added = command.per_key.0.iter().all(|(key, part)| plan.add(key, part, clock, value_bytes_max));
-            if !is_added || plan.reply_bytes > REPLIES_BYTES_MAX.get() || plan.grown_bytes > GROUP_BYTES_MAX.get() {
+            if !is_added || plan.reply_bytes > REPLIES_BYTES_MAX.get() || plan.write_amplification_bytes > GROUP_BYTES_MAX.get() {
                 plan.parts.truncate(before.0);
                 plan.steps.truncate(before.1);
-                (plan.reply_bytes, plan.grown_bytes) = (before.2, before.3);
+                (plan.reply_bytes, plan.write_amplification_bytes) = (before.2, before.3);
                 break;
             }
             plan.cumulative_steps.push(plan.steps.len());
@@ -135,7 +135,7 @@ impl GroupPlan {
         self.reply_bytes += reply.bytes();
         self.parts.push(PlannedKeyCommand { reply: Some(reply), has_step: change.is_some() });
         if let Some(change) = change {
-            self.grown_bytes += change.bytes().saturating_sub(part.bytes());
+            self.write_amplification_bytes += change.bytes().saturating_sub(part.bytes());
             let (edit, ttl) = to_edit_and_ttl(change);
             self.steps.push(Step::Write(key.clone(), edit, ttl));
         }
@@ -201,7 +201,7 @@ impl GroupPlan {
 
 #[cfg(test)]
 mod tests {
-    use matrixkv_base::wire::{Edit, Found, Ttl};
+    use matrixkv_base::wire::{Edit, FoundValue, Ttl};
 
     use super::{
         super::group::tests::{CLOCK, described, parsed},
@@ -210,8 +210,8 @@ mod tests {
 
     /// Returns an observed key with the value "7".
     fn observed(version: u64, is_in_doubt: bool) -> ObservedKey {
-        let found = Some(Found { value: "7".into(), version, millis_left: None });
-        ObservedKey { found, expires_at_ms: None, revision: version, last_removal: 0, is_in_doubt, unix_time: None }
+        let found = Some(FoundValue { value: "7".into(), version, millis_left: None });
+        ObservedKey { found, expires_at_ms: None, revision: version, last_removal_revision: 0, is_in_doubt, unix_time: None }
     }
 
     fn plan(pipeline: &'static str, observed: Vec<ObservedKey>) -> GroupPlan {

@@ -53,7 +53,7 @@ struct ScriptCache {
     by_sha: BTreeMap<String, (Bytes, EvictionRank)>,
     by_rank: BTreeMap<EvictionRank, String>,
     bytes: usize,
-    uses: u64,
+    use_clock: u64,
 }
 
 /// The eviction priority of a cached script. The lowest rank is evicted first.
@@ -214,8 +214,8 @@ impl ScriptCache {
     fn touch(&mut self, sha: &str, is_used_by_hash: bool) -> Option<Bytes> {
         let (source, rank) = self.by_sha.get_mut(sha)?;
         let sha = self.by_rank.remove(rank).expect("each script has a rank");
-        self.uses += 1;
-        *rank = EvictionRank { is_used_by_hash: rank.is_used_by_hash || is_used_by_hash, last_use: self.uses };
+        self.use_clock += 1;
+        *rank = EvictionRank { is_used_by_hash: rank.is_used_by_hash || is_used_by_hash, last_use: self.use_clock };
         self.by_rank.insert(*rank, sha);
         Some(source.clone())
     }
@@ -230,8 +230,8 @@ impl ScriptCache {
         {
             self.bytes -= self.by_sha.remove(&lowest).map_or(0, |(source, _)| source.len());
         }
-        self.uses += 1;
-        let rank = EvictionRank { is_used_by_hash, last_use: self.uses };
+        self.use_clock += 1;
+        let rank = EvictionRank { is_used_by_hash, last_use: self.use_clock };
         self.by_sha.insert(sha.to_owned(), (source.clone(), rank));
         self.by_rank.insert(rank, sha.to_owned());
     }

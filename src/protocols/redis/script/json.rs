@@ -19,7 +19,7 @@ pub(super) enum DecodeError {
     Syntax { expected: &'static str, at: usize },
     /// The script has exceeded a limit.
     #[error(transparent)]
-    Limit(#[from] mlua::Error),
+    LimitExceeded(#[from] mlua::Error),
 }
 
 /// Decodes a JSON text into a Lua value. `null` becomes `cjson.null`.
@@ -43,7 +43,7 @@ struct OpenTable {
     table: Table,
     /// The expected closing bracket, `]` or `}`.
     closing_bracket: u8,
-    items: i64,
+    item_count: i64,
 }
 
 impl<'a> Parser<'a> {
@@ -57,12 +57,12 @@ impl<'a> Parser<'a> {
                 open.pop();
                 continue;
             }
-            if innermost.items > 0 && !self.skip(b',') {
+            if innermost.item_count > 0 && !self.skip(b',') {
                 return Err(self.expected("a comma or a closing bracket"));
             }
-            innermost.items += 1;
+            innermost.item_count += 1;
             let key =
-                if innermost.closing_bracket == b'}' { self.field_name()? } else { Value::Integer(innermost.items) };
+                if innermost.closing_bracket == b'}' { self.field_name()? } else { Value::Integer(innermost.item_count) };
             let table = innermost.table.clone();
             table.raw_set(key, self.begin_value(&mut open)?)?;
         }
@@ -84,7 +84,7 @@ impl<'a> Parser<'a> {
         }
         self.offset += 1;
         let table = self.lua.create_table()?;
-        open.push(OpenTable { table: table.clone(), closing_bracket, items: 0 });
+        open.push(OpenTable { table: table.clone(), closing_bracket, item_count: 0 });
         Ok(Value::Table(table))
     }
 

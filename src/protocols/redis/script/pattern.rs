@@ -33,7 +33,7 @@ pub(super) enum MatchError {
 pub(super) struct PatternMatcher<'a> {
     text: &'a [u8],
     /// Charges steps to the script's budget, and returns whether the search may continue.
-    charge: &'a dyn Fn(u64) -> bool,
+    charge_steps: &'a dyn Fn(u64) -> bool,
     /// The steps that have not been charged to the budget yet.
     pub uncharged_steps: u64,
     /// The captures of the match, once one has been found.
@@ -42,7 +42,7 @@ pub(super) struct PatternMatcher<'a> {
 
 impl<'a> PatternMatcher<'a> {
     pub fn new(text: &'a [u8], charge: &'a dyn Fn(u64) -> bool) -> Self {
-        PatternMatcher { text, charge, uncharged_steps: 0, captures: Vec::new() }
+        PatternMatcher { text, charge_steps: charge, uncharged_steps: 0, captures: Vec::new() }
     }
 
     /// Returns the first match that starts at or after `from`. If `is_anchored` is set, the match must start at `from`.
@@ -70,9 +70,9 @@ impl<'a> PatternMatcher<'a> {
         Ok(None)
     }
 
-    fn spend(&mut self, steps: usize) -> Result<(), MatchError> {
+    fn charge_steps(&mut self, steps: usize) -> Result<(), MatchError> {
         self.uncharged_steps += steps as u64;
-        if self.uncharged_steps < UNCHARGED_STEPS_MAX || (self.charge)(std::mem::take(&mut self.uncharged_steps)) {
+        if self.uncharged_steps < UNCHARGED_STEPS_MAX || (self.charge_steps)(std::mem::take(&mut self.uncharged_steps)) {
             Ok(())
         } else {
             Err(MatchError::OutOfSteps)
@@ -81,7 +81,7 @@ impl<'a> PatternMatcher<'a> {
 
     fn has_literal_at(&mut self, at: usize, wanted: &[u8]) -> Result<bool, MatchError> {
         let same = self.text[at..].iter().zip(wanted).take_while(|(found, wanted)| found == wanted).count();
-        self.spend(1 + same).map(|()| same == wanted.len())
+        self.charge_steps(1 + same).map(|()| same == wanted.len())
     }
 
     /// Matches `pattern` at the offset `at`, and returns the end of the match.
@@ -90,7 +90,7 @@ impl<'a> PatternMatcher<'a> {
             return Err(MatchError::TooDeep);
         }
         loop {
-            self.spend(1)?;
+            self.charge_steps(1)?;
             let next = match pattern {
                 [] => return Ok(Some(at)),
                 [b'$'] => return Ok(Some(at).filter(|at| *at == self.text.len())),
@@ -190,7 +190,7 @@ impl<'a> PatternMatcher<'a> {
         }
         let mut unclosed = 1;
         for (index, byte) in self.text.iter().enumerate().skip(at + 1) {
-            self.spend(1)?;
+            self.charge_steps(1)?;
             unclosed += if *byte == close { -1 } else { i64::from(*byte == open) };
             if unclosed == 0 {
                 return Ok(Some(index + 1));
@@ -218,11 +218,11 @@ impl<'a> PatternMatcher<'a> {
             [b'[', ..] => set_length(pattern).ok_or(MatchError::InvalidPattern("malformed pattern (missing ']')"))?,
             _ => 1,
         };
-        self.spend(length - 1).map(|()| pattern.split_at(length))
+        self.charge_steps(length - 1).map(|()| pattern.split_at(length))
     }
 
     fn class_matches_at(&mut self, class: &[u8], at: usize) -> Result<bool, MatchError> {
-        self.spend(class.len()).map(|()| self.text.get(at).is_some_and(|byte| class_contains(class, *byte)))
+        self.charge_steps(class.len()).map(|()| self.text.get(at).is_some_and(|byte| class_contains(class, *byte)))
     }
 }
 

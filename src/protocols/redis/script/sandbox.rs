@@ -92,7 +92,7 @@ fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) ->
     let lua = new_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH, budget)?;
     let mut reply_builder = ReplyBuilder { budget, bytes_left: draft.limits.body_bytes_max };
     let commands = RefCell::new(CommandRunner { script, declared_keys: script.keys.iter().collect(), draft, budget });
-    let host = host(&lua, script, budget)?;
+    let host = host_function_table(&lua, script, budget)?;
     let (is_done, result): (bool, Value) = lua.scope(|scope| {
         let command =
             |lua: &Lua, (words, must_be_known)| to_lua(lua, budget, commands.borrow_mut().run(&words, must_be_known)?);
@@ -118,7 +118,7 @@ fn evaluate(script: &Script, draft: &mut TxnDraft, budget: &Rc<ScriptBudget>) ->
 
 /// Builds the table of Rust functions that `prelude.lua` calls to implement a script's libraries. An `Err` from one of
 /// them terminates the script, so errors that the script may catch are returned as values.
-fn host(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) -> mlua::Result<Table> {
+fn host_function_table(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) -> mlua::Result<Table> {
     let host = lua.create_table()?;
     let keys = script.keys.iter().cloned().map(empty_key::to_client_key).collect();
     for (name, texts) in [("keys", &keys), ("args", &script.args)] {
@@ -145,7 +145,7 @@ fn host(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) -> mlua::Result<T
     functions.add("quote", quote)?;
     functions.add("decode", |lua, budget, text: LuaString| match json::decode(lua, budget, &text.as_bytes()) {
         Ok(value) => (true, value).into_lua_multi(lua),
-        Err(DecodeError::Limit(_)) => Err(budget.abort_out_of_memory()),
+        Err(DecodeError::LimitExceeded(_)) => Err(budget.abort_out_of_memory()),
         Err(error) => (false, error.to_string()).into_lua_multi(lua),
     })?;
     functions.add("log", |_, _, text: LuaString| {

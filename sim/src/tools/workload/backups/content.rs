@@ -87,7 +87,7 @@ impl Content {
             let Ok(Head { applied, .. }) = Head::decode_row(head.as_ref()) else { continue };
             let dead = [
                 (rows.log(0), rows.log(applied + 1).into()),
-                (rows.part(0, 0, 0), rows.part(applied, 0, 0).into()),
+                (rows.staged_part_key(0, 0, 0), rows.staged_part_key(applied, 0, 0).into()),
                 (rows.legacy_fence(), KeyRange::of_prefix(&rows.legacy_fence()).end),
             ];
             for (start, end) in dead {

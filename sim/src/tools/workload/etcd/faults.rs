@@ -91,7 +91,7 @@ pub async fn move_leader(world: &World, rng: &mut Rng) {
 }
 
 async fn split(world: &World, rows: &RowKeys, rng: &mut Rng) {
-    let (current, logged) = (rows.current(&key(rng.below(KEYS))), rows.log(rng.below(100) as i64));
+    let (current, logged) = (rows.current_value_key(&key(rng.below(KEYS))), rows.log(rng.below(100) as i64));
     let boundaries = [current, rows.log(0), logged, rows.head(), rows.lease(0), rows.applier()];
     split_at(world, pick(rng, &boundaries.each_ref()), rng).await;
 }

@@ -82,7 +82,7 @@ fn is_sound(world: &World, node: usize) -> bool {
 fn demand_no_leftovers(world: &World, node: usize) -> Result<(), String> {
     let copy = SimDisk::new(0, node, Trace::new());
     copy.put_back(&world.disk(node).image());
-    let found = probe::muted(|| {
+    let found = probe::without_counting_probes(|| {
         let engine = match Engine::open(&copy, Path::new(STORE)) {
             Ok(engine) => engine,
             Err(error) => return Some(format!("has files that cannot be opened: {error}")),
@@ -104,7 +104,7 @@ fn rehearse(world: &World, node: usize) {
         return;
     }
     world.record().count("restarts rehearsed", 1);
-    let found = probe::muted(|| judge(node, &copy));
+    let found = probe::without_counting_probes(|| judge(node, &copy));
     for (invariant, why) in found.unwrap_or_else(|error| vec![(Invariant::Durable, error.to_string())]) {
         world.record().violation(invariant, world.now(), format!("if node{node} lost power now: {why}"));
     }

@@ -65,7 +65,7 @@ impl Change {
     fn of(RowChange { cause, before, after, .. }: &RowChange) -> Option<Change> {
         match (cause, after.version) {
             _ if before.version == after.version => None,
-            (ChangeCause::Sweep, _) => None,
+            (ChangeCause::RangeTombstoneSweep, _) => None,
             (ChangeCause::Expiry, _) => Some(Change::Expire),
             (_, Some(version)) => Some(Change::Put(version)),
             (_, None) => Some(Change::Delete),

@@ -31,7 +31,7 @@ impl Copies {
     /// The keys whose rows a replica on `node` gives up by `fact`, and its shard.
     pub(crate) fn given_up(&self, node: usize, fact: &TraceEvent) -> Option<(ShardId, Vec<KeyRange>)> {
         let (shard, replica, kept) = match fact {
-            TraceEvent::Destroyed { shard, replica } => (*shard, replica, Vec::new()),
+            TraceEvent::ReplicaDestroyed { shard, replica } => (*shard, replica, Vec::new()),
             TraceEvent::DescriptorChanged { shard, replica, .. } if self.installed.contains(&(node, shard.id)) => {
                 (shard.id, replica, vec![shard.range.clone()])
             }
@@ -87,7 +87,7 @@ impl Copies {
             }
             TraceEvent::SnapshotInstalled { shard, .. } => _ = self.installed.insert((node, *shard)),
             TraceEvent::OrphanedRangeKept { range } => self.remnants.entry(node).or_default().push(range.clone()),
-            TraceEvent::Destroyed { shard, .. } if self.given_up(node, fact).is_some() => {
+            TraceEvent::ReplicaDestroyed { shard, .. } if self.given_up(node, fact).is_some() => {
                 self.replicas.remove(&(node, *shard));
             }
             // Its rows are no copy that a recovery could trust.

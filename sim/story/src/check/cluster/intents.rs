@@ -102,7 +102,7 @@ impl Intents {
             TraceEvent::Split { left, right, .. } if self.may_shrink.contains(&left.id) => {
                 self.may_shrink.insert(right.id);
             }
-            TraceEvent::Destroyed { shard, .. } => _ = self.damage.replicas.remove(&(node, *shard)),
+            TraceEvent::ReplicaDestroyed { shard, .. } => _ = self.damage.replicas.remove(&(node, *shard)),
             _ => {}
         }
     }

@@ -150,7 +150,7 @@ impl ClusterModel {
         self.rivals.fact(node, at, fact);
         self.folders.fact(node, fact);
         self.intents.fact(node, fact);
-        if let TraceEvent::Opened { shard: ShardId::METADATA, replica, .. } = *fact {
+        if let TraceEvent::ReplicaOpened { shard: ShardId::METADATA, replica, .. } = *fact {
             self.member_replicas.insert(node, replica);
         }
     }

@@ -29,8 +29,8 @@ impl Progress {
     /// `node` reports `fact`.
     pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
         match *fact {
-            TraceEvent::Opened { shard, index, .. } => drop(self.applied.insert((node, shard), index)),
-            TraceEvent::Applied { shard, index, data_hash, .. }
+            TraceEvent::ReplicaOpened { shard, index, .. } => drop(self.applied.insert((node, shard), index)),
+            TraceEvent::EntryApplied { shard, index, data_hash, .. }
             | TraceEvent::SnapshotInstalled { shard, index, data_hash, .. } => {
                 self.applied.insert((node, shard), index);
                 let newest = self.groups.entry(shard).or_default();
@@ -40,11 +40,11 @@ impl Progress {
                 }
             }
             TraceEvent::InstallingSnapshot { shard, .. }
-            | TraceEvent::Destroyed { shard, .. }
+            | TraceEvent::ReplicaDestroyed { shard, .. }
             | TraceEvent::Quarantined { shard, .. } => {
                 self.applied.remove(&(node, shard));
             }
-            TraceEvent::PolicyDecided { stamp } => self.decided = self.decided.max(stamp),
+            TraceEvent::AdminCommandAcknowledged { stamp } => self.decided = self.decided.max(stamp),
             TraceEvent::PolicyPersisted { stamp } => drop(self.policies.insert(node, stamp)),
             _ => {}
         }

@@ -21,7 +21,7 @@ impl Rivals {
         let own = self.leaders.get(&node).map(|(term, _)| *term);
         let leads = match *fact {
             TraceEvent::BecameLeader { shard: ShardId::METADATA, term, .. } => Some((term, false)),
-            TraceEvent::Applied { shard: ShardId::METADATA, term, .. } if own == Some(term) => Some((term, true)),
+            TraceEvent::EntryApplied { shard: ShardId::METADATA, term, .. } if own == Some(term) => Some((term, true)),
             TraceEvent::Voted { shard: ShardId::METADATA, term, .. } if own < Some(term) => None,
             TraceEvent::SteppedDown { shard: ShardId::METADATA, .. } => None,
             _ => return,
@@ -64,7 +64,7 @@ mod tests {
             rivals.fact(
                 node,
                 at(term),
-                &TraceEvent::Applied { shard, replica, index: term, term, rolling_hash: 0, data_hash: 0 },
+                &TraceEvent::EntryApplied { shard, replica, index: term, term, rolling_hash: 0, data_hash: 0 },
             );
             assert_eq!(rivals.is_current_since(at(5)), node == 0);
         }

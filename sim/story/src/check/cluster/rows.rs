@@ -27,12 +27,12 @@ impl Place {
     }
 
     /// The place behind the last command that a replica has applied.
-    pub fn behind(ReadPosition { epoch, applied, .. }: ReadPosition) -> Place {
+    pub fn behind(ReadPosition { epoch, applied_index: applied, .. }: ReadPosition) -> Place {
         Place::of_command(epoch, applied, u32::MAX)
     }
 
     pub fn of_change(index: u64, command: u32, step: u32, change: &RowChange) -> Place {
-        let is_own = !matches!(change.cause, ChangeCause::Expiry | ChangeCause::Sweep);
+        let is_own = !matches!(change.cause, ChangeCause::Expiry | ChangeCause::RangeTombstoneSweep);
         Place { is_own, step, ..Place::of_command(change.epoch, index, command) }
     }
 }

@@ -192,7 +192,7 @@ impl Shards {
     /// `node` reports `fact`.
     pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
         match fact {
-            TraceEvent::Opened { shard, replica, .. } => {
+            TraceEvent::ReplicaOpened { shard, replica, .. } => {
                 self.lost.remove(replica);
                 self.living.insert((node, *shard), *replica);
             }
@@ -201,18 +201,18 @@ impl Shards {
                 self.described(node, *replica, left);
                 self.learn(right);
             }
-            TraceEvent::Frozen { replica, shard } => {
+            TraceEvent::ShardFrozen { replica, shard } => {
                 self.described(node, *replica, shard);
                 if self.newest(shard.id).is_some_and(|now| now.epoch.version == shard.epoch.version) {
                     self.frozen.insert(shard.id);
                 }
             }
-            TraceEvent::Merging { shard, right } => self.absorb(*shard, right),
+            TraceEvent::ShardMerging { shard, right } => self.absorb(*shard, right),
             TraceEvent::Merged { replica, left, right, .. } => {
                 self.absorb(left.id, right);
                 self.described(node, *replica, left);
             }
-            TraceEvent::Destroyed { shard, .. } => {
+            TraceEvent::ReplicaDestroyed { shard, .. } => {
                 self.living.remove(&(node, *shard));
             }
             // The replica is out of service, and still on its node.

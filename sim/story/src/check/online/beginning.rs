@@ -46,7 +46,7 @@ impl Check for Beginning {
                     || format!("a key is written when {shard} has {voters} voters, and Prophet {members} members");
                 return is_early.then(|| (Invariant::Administration, why()));
             }
-            TraceEvent::VersionUsed { version }
+            TraceEvent::ClusterVersionRequired { version }
                 if intents.holds_upgrade && self.founded_with.is_some_and(|held| held < *version) =>
             {
                 return Some((Invariant::Versions, format!("node{node} uses {version} while the upgrade is held")));

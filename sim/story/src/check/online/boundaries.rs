@@ -22,7 +22,7 @@ impl Check for Boundaries {
         {
             return Some((Invariant::Ranges, format!("node{node} splits at a private row: {}", show::shard(right))));
         }
-        let TraceEvent::Frozen { replica, shard } = fact else { return None };
+        let TraceEvent::ShardFrozen { replica, shard } = fact else { return None };
         let judged = self.judged.entry(shard.range.start.clone()).or_default();
         let is_new = *judged < shard.epoch.version;
         *judged = shard.epoch.version.max(*judged);
@@ -48,7 +48,7 @@ mod tests {
     fn only_an_administrator_removes_an_administrators_boundary() {
         let frozen = |version| {
             let (range, epoch) = (KeyRange { start: b"m".into(), end: Vec::new() }, Epoch { conf_ver: 1, version });
-            TraceEvent::Frozen {
+            TraceEvent::ShardFrozen {
                 replica: ReplicaId(1),
                 shard: Shard { id: ShardId(version), range, epoch, peers: vec![] },
             }

@@ -50,7 +50,7 @@ impl Check for Elections {
             _ => is_calm,
         };
         match *fact {
-            TraceEvent::Merging { ref right, .. } | TraceEvent::Merged { ref right, .. }
+            TraceEvent::ShardMerging { ref right, .. } | TraceEvent::Merged { ref right, .. }
                 if !model.shards.is_absorbed(right.id) =>
             {
                 // A leader that is destroyed does not report the transfer that it has just made.
@@ -81,7 +81,7 @@ impl Check for Elections {
             TraceEvent::BecameLeader { shard, replica, term } => {
                 second_winner(&model.terms, node, shard, replica, term)
             }
-            TraceEvent::Opened { shard, replica, term, vote, .. }
+            TraceEvent::ReplicaOpened { shard, replica, term, vote, .. }
             | TraceEvent::Voted { shard, replica, term, vote } => {
                 self.votes((node, shard, replica), Vote { term, to: vote })
             }
@@ -181,7 +181,7 @@ mod tests {
 
     fn opened(term: u64, vote: u64) -> TraceEvent {
         let (shard, replica, vote) = (ShardId(1), ReplicaId(1), ReplicaId(vote));
-        TraceEvent::Opened { shard, replica, index: 5, rolling_hash: 0, term, vote }
+        TraceEvent::ReplicaOpened { shard, replica, index: 5, rolling_hash: 0, term, vote }
     }
 
     #[test]

@@ -40,7 +40,7 @@ impl Check for Reads {
             TraceEvent::Committed { shard, index, .. } if self.commit(shard).index < index => {
                 self.commits.insert(shard, Commit { index, node, ..self.commit(shard) });
             }
-            TraceEvent::Frozen { ref shard, .. }
+            TraceEvent::ShardFrozen { ref shard, .. }
                 if shard.epoch.quorum_losses() >= *self.losses.get(&shard.id).unwrap_or(&0) =>
             {
                 self.commits.entry(shard.id).or_default().is_frozen = true;

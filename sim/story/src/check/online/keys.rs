@@ -120,7 +120,7 @@ impl Check for Keys {
                 let message = format!("{shard}, index {index}: node{node} deletes the held key {}", show::bytes(key));
                 Some((Invariant::Transactions, message))
             }
-            TraceEvent::Frozen { shard: ref right, .. } | TraceEvent::Merging { ref right, .. } => {
+            TraceEvent::ShardFrozen { shard: ref right, .. } | TraceEvent::ShardMerging { ref right, .. } => {
                 self.commands.frozen.insert((right.epoch.version, right.id), right.range.clone());
                 self.closed.insert((right.epoch.version, right.id));
                 None
@@ -202,7 +202,7 @@ impl Chain {
         let mut deletions = commands.deletions(key, written?, Place { is_own: true, ..place });
         match cause {
             ChangeCause::Merge => None,
-            ChangeCause::Sweep => {
+            ChangeCause::RangeTombstoneSweep => {
                 deletions.next().is_none().then(|| format!("sweeps {}, which no client deleted", describe(*before)))
             }
             // The deletion may be lost with a majority.
@@ -382,7 +382,7 @@ mod tests {
         let then = |change| {
             let mut keys = Rig::<Keys>::default();
             apply(&mut keys, 1, 6, self::change(WRITE, 400, NONE, value(1)));
-            keys.fact(0, &TraceEvent::Frozen { replica: ReplicaId(1), shard: right.clone() });
+            keys.fact(0, &TraceEvent::ShardFrozen { replica: ReplicaId(1), shard: right.clone() });
             apply(&mut keys, 1, 7, change).map(|(_, why)| why)
         };
         let merge = |expiry| {
@@ -403,9 +403,9 @@ mod tests {
             apply(&mut keys, 1, 7, change(WRITE, 0, NONE, value(1)));
             apply(&mut keys, 1, 9, change(cause, 0, value(1), NONE)).map(|(_, why)| why)
         };
-        assert_eq!((then(8, ChangeCause::Sweep), then(6, WRITE)), (None, None));
-        assert_eq!(then(9, ChangeCause::Sweep), None, "the deletion itself sweeps the first rows");
-        assert!(then(6, ChangeCause::Sweep).unwrap().contains("no client deleted"));
+        assert_eq!((then(8, ChangeCause::RangeTombstoneSweep), then(6, WRITE)), (None, None));
+        assert_eq!(then(9, ChangeCause::RangeTombstoneSweep), None, "the deletion itself sweeps the first rows");
+        assert!(then(6, ChangeCause::RangeTombstoneSweep).unwrap().contains("no client deleted"));
         assert!(then(8, WRITE).unwrap().contains("after its range was deleted"));
     }
 

@@ -55,7 +55,7 @@ pub struct Logs {
 impl Check for Logs {
     fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
         match *fact {
-            TraceEvent::Opened { shard, replica, index, rolling_hash, .. } => {
+            TraceEvent::ReplicaOpened { shard, replica, index, rolling_hash, .. } => {
                 let key = (node, shard, replica);
                 self.applied.insert(key, index);
                 // The end may have become durable without a report.
@@ -64,7 +64,7 @@ impl Check for Logs {
                 }
                 self.stands(key, index, Step::new(None, rolling_hash, None, key))
             }
-            TraceEvent::Applied { shard, replica, index, term, rolling_hash, data_hash } => {
+            TraceEvent::EntryApplied { shard, replica, index, term, rolling_hash, data_hash } => {
                 let key = (node, shard, replica);
                 let step = Step::new(Some(term), rolling_hash, Some(data_hash), key);
                 let found = self
@@ -85,7 +85,7 @@ impl Check for Logs {
                 self.advances(key, index)
                     .or_else(|| self.stands(key, index, Step::new(None, rolling_hash, Some(data_hash), key)))
             }
-            TraceEvent::Destroyed { shard, replica } => {
+            TraceEvent::ReplicaDestroyed { shard, replica } => {
                 self.installing.remove(&(node, shard, replica));
                 self.starts.remove(&(node, shard, replica));
                 None
@@ -245,11 +245,11 @@ mod tests {
     const SHARD: ShardId = ShardId(3);
 
     fn applied(replica: u64, index: u64, term: u64, rolling_hash: u64, data_hash: u64) -> TraceEvent {
-        TraceEvent::Applied { shard: SHARD, replica: ReplicaId(replica), index, term, rolling_hash, data_hash }
+        TraceEvent::EntryApplied { shard: SHARD, replica: ReplicaId(replica), index, term, rolling_hash, data_hash }
     }
 
     fn opened(replica: u64, index: u64, rolling_hash: u64) -> TraceEvent {
-        TraceEvent::Opened {
+        TraceEvent::ReplicaOpened {
             shard: SHARD,
             replica: ReplicaId(replica),
             index,

@@ -45,7 +45,7 @@ impl Check for Ranges {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         let shards = &model.shards;
         let found = match fact {
-            TraceEvent::Opened { shard, replica, .. } => self.opened(shards, (node, *shard, *replica)),
+            TraceEvent::ReplicaOpened { shard, replica, .. } => self.opened(shards, (node, *shard, *replica)),
             TraceEvent::DescriptorChanged { replica, shard, voters } => {
                 let found = self.described(shards, node, *replica, shard);
                 found.or_else(|| counts_others(*replica, shard, voters.as_deref()?))
@@ -53,12 +53,12 @@ impl Check for Ranges {
             TraceEvent::Split { replica, left, right, .. } => {
                 self.described(shards, node, *replica, left).or_else(|| self.judge_descriptor(shards, right))
             }
-            TraceEvent::Frozen { replica, shard } => self.described(shards, node, *replica, shard),
+            TraceEvent::ShardFrozen { replica, shard } => self.described(shards, node, *replica, shard),
             TraceEvent::RowChanged { shard, change, .. } => {
                 let ended = shards.ended(*shard).filter(|ended| ended.epoch.version < change.epoch.version);
                 ended.map(|ended| format!("a shard that was merged changes keys again: {}", show::shard(ended)))
             }
-            TraceEvent::Merging { right, .. } => self.judge_descriptor(shards, right),
+            TraceEvent::ShardMerging { right, .. } => self.judge_descriptor(shards, right),
             TraceEvent::Merged { replica, left, right, .. } => {
                 self.judge_descriptor(shards, right).or_else(|| self.described(shards, node, *replica, left))
             }
@@ -66,7 +66,7 @@ impl Check for Ranges {
                 self.sources.push((node, *epoch, range.clone()));
                 None
             }
-            TraceEvent::Destroyed { shard, replica } => self.destroy(shards, (node, *shard, *replica)),
+            TraceEvent::ReplicaDestroyed { shard, replica } => self.destroy(shards, (node, *shard, *replica)),
             _ => None,
         };
         found.map(|message| (Invariant::Ranges, message))
@@ -77,7 +77,7 @@ impl Check for Ranges {
             fact,
             TraceEvent::DescriptorChanged { .. }
                 | TraceEvent::Split { .. }
-                | TraceEvent::Frozen { .. }
+                | TraceEvent::ShardFrozen { .. }
                 | TraceEvent::Merged { .. }
         ) {
             return None;
@@ -279,7 +279,7 @@ mod tests {
             if recovers {
                 ranges.fact(3, &TraceEvent::RecoveryForced { range: whole.range.clone(), epoch: whole.epoch });
             }
-            let found = ranges.fact(3, &TraceEvent::Destroyed { shard: whole.id, replica: ReplicaId(13) });
+            let found = ranges.fact(3, &TraceEvent::ReplicaDestroyed { shard: whole.id, replica: ReplicaId(13) });
             assert_eq!(found.is_none(), is_fine, "{lost} lost, {recovers}: {found:?}");
         }
     }
@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(ranges.fact(0, &TraceEvent::Split { replica, left, right, is_leader: true }), None);
         assert_eq!(ranges.fact(0, &described(shard(1, "", "m", 2, 2, &[11, 12]))), None);
         assert_eq!(ranges.fact(1, &described(shard(1, "", "m", 3, 2, &[12]))), None);
-        assert_eq!(ranges.fact(0, &TraceEvent::Destroyed { shard: ShardId(1), replica }), None);
+        assert_eq!(ranges.fact(0, &TraceEvent::ReplicaDestroyed { shard: ShardId(1), replica }), None);
         assert_eq!(ranges.model.shards.count(), 2);
     }
 
@@ -315,11 +315,11 @@ mod tests {
             left: shard(1, "", "", 1, version, &[11]),
             right: right.clone(),
         };
-        let destroyed = |shard, replica| TraceEvent::Destroyed { shard: ShardId(shard), replica: ReplicaId(replica) };
+        let destroyed = |shard, replica| TraceEvent::ReplicaDestroyed { shard: ShardId(shard), replica: ReplicaId(replica) };
         assert!(halves().fact(0, &described(shard(1, "", "", 1, 6, &[11]))).is_some(), "it grows without a merge");
         assert!(halves().fact(0, &merged(3)).is_some(), "the version of the right keys goes back");
         let mut ranges = halves();
-        for fact in [TraceEvent::Merging { shard: left.id, right: right.clone() }, destroyed(2, 21), merged(6)] {
+        for fact in [TraceEvent::ShardMerging { shard: left.id, right: right.clone() }, destroyed(2, 21), merged(6)] {
             assert_eq!(ranges.fact(0, &fact), None);
         }
         assert_eq!(ranges.fact(1, &described(shard(2, "m", "", 2, 5, &[22]))), None, "a late change of members");
@@ -342,7 +342,7 @@ mod tests {
     }
 
     fn opened(shard: ShardId, replica: ReplicaId) -> TraceEvent {
-        TraceEvent::Opened { shard, replica, index: 5, rolling_hash: 0, term: 5, vote: ReplicaId::NONE }
+        TraceEvent::ReplicaOpened { shard, replica, index: 5, rolling_hash: 0, term: 5, vote: ReplicaId::NONE }
     }
 
     #[test]
@@ -354,7 +354,7 @@ mod tests {
         assert_eq!(ranges.model.shards.lingering(), None);
         ranges.fact(1, &described(shard(1, "", "", 2, 1, &[12])));
         assert!(ranges.model.shards.lingering().is_some());
-        ranges.fact(0, &TraceEvent::Destroyed { shard: shard_id, replica });
+        ranges.fact(0, &TraceEvent::ReplicaDestroyed { shard: shard_id, replica });
         assert_eq!(ranges.model.shards.lingering(), None);
     }
 
@@ -392,7 +392,7 @@ mod tests {
         let mut ranges = Rig::<Ranges>::default();
         assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
         let (shard, replica) = (ShardId(1), ReplicaId(11));
-        assert!(ranges.fact(0, &TraceEvent::Destroyed { shard, replica }).is_some(), "a member is destroyed");
+        assert!(ranges.fact(0, &TraceEvent::ReplicaDestroyed { shard, replica }).is_some(), "a member is destroyed");
         assert!(ranges.fact(0, &opened(shard, replica)).is_some(), "it comes back");
     }
 }

@@ -30,7 +30,7 @@ impl Check for Removals {
     }
 
     fn claim(&mut self, node: usize, claim: &ReadTrace, model: &ClusterModel) -> Found {
-        let ReadTrace::OrphanDropped(served) = claim else { return None };
+        let ReadTrace::OrphanedRangeDropped(served) = claim else { return None };
         judge(model, node, None, model.copies.remnants_on(node).iter().filter_map(|kept| kept.intersection(served)))
     }
 }
@@ -76,10 +76,10 @@ mod tests {
             if keeps_remnant {
                 removals.fact(0, &TraceEvent::OrphanedRangeKept { range: range("m", "") });
             }
-            let by_removal = removals.fact(0, &TraceEvent::Destroyed { shard: ShardId(1), replica: ReplicaId(1) });
+            let by_removal = removals.fact(0, &TraceEvent::ReplicaDestroyed { shard: ShardId(1), replica: ReplicaId(1) });
             (
                 by_removal.is_some(),
-                removals.check.claim(0, &ReadTrace::OrphanDropped(KeyRange::all()), &removals.model).is_some(),
+                removals.check.claim(0, &ReadTrace::OrphanedRangeDropped(KeyRange::all()), &removals.model).is_some(),
             )
         };
         assert_eq!([is_last(false, false), is_last(false, true)], [(false, false); 2]);

@@ -50,9 +50,9 @@ impl Check for Views {
                 self.found.push(key.clone());
                 return None;
             }
-            ReadTrace::OrphanDropped(_) => return None,
+            ReadTrace::OrphanedRangeDropped(_) => return None,
         };
-        let (ReadPosition { shard, applied, .. }, damage) = (as_of, &model.intents.damage);
+        let (ReadPosition { shard, applied_index: applied, .. }, damage) = (as_of, &model.intents.damage);
         let is_damaged = damage.destroys_values || damage.replicas.contains(&(node, *shard));
         (!is_damaged).then(|| (Invariant::Linearizable, format!("{shard}, index {applied}: node{node} {wrong}")))
     }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     fn at(applied: u64) -> ReadPosition {
-        ReadPosition { shard: SHARD, epoch: Epoch::FIRST, applied }
+        ReadPosition { shard: SHARD, epoch: Epoch::FIRST, applied_index: applied }
     }
 
     #[test]

@@ -106,9 +106,9 @@ fn is_kept(fact: &TraceEvent) -> bool {
     !fact.is_per_request()
         && !matches!(
             fact,
-            TraceEvent::Applied { .. }
+            TraceEvent::EntryApplied { .. }
                 | TraceEvent::ChunkStaged { .. }
-                | TraceEvent::Voting { .. }
+                | TraceEvent::VoteAboutToPersist { .. }
                 | TraceEvent::SplitProposed { .. }
                 | TraceEvent::StoreDownProposed { .. }
                 | TraceEvent::OperatorEnded { .. }

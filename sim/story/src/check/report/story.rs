@@ -136,7 +136,7 @@ impl Events {
     /// The nodes that had a replica of one of these shards.
     fn nodes_of(&self, shards: &BTreeSet<ShardId>) -> BTreeSet<usize> {
         let had = self.kept.iter().filter_map(|(_, what)| match what {
-            What::Fact(node, TraceEvent::Opened { shard, .. }) if shards.contains(shard) => Some(*node),
+            What::Fact(node, TraceEvent::ReplicaOpened { shard, .. }) if shards.contains(shard) => Some(*node),
             _ => None,
         });
         had.collect()
@@ -154,7 +154,7 @@ impl Events {
 /// The node of an event, if that is a step of a flush.
 fn flusher(what: &What) -> Option<usize> {
     let What::Fact(node, TraceEvent::Disk(fact)) = what else { return None };
-    matches!(fact, DiskEvent::Flushing(_) | DiskEvent::Flushed(_) | DiskEvent::WroteThrough(_)).then_some(*node)
+    matches!(fact, DiskEvent::Flushing(_) | DiskEvent::Flushed(_) | DiskEvent::CommitBypassedWal(_)).then_some(*node)
 }
 
 /// An event that may be shown.
@@ -258,7 +258,7 @@ mod tests {
 
     fn opened(shard: u64) -> TraceEvent {
         let (shard, replica, vote) = (ShardId(shard), ReplicaId(1), ReplicaId::NONE);
-        TraceEvent::Opened { shard, replica, index: 5, rolling_hash: 0, term: 5, vote }
+        TraceEvent::ReplicaOpened { shard, replica, index: 5, rolling_hash: 0, term: 5, vote }
     }
 
     fn texts(story: &Story) -> Vec<&str> {
@@ -338,7 +338,7 @@ mod tests {
         for (at, text) in [(99, "kill: node1"), (101, "kill: node2")] {
             events.fault(secs(at), secs(0), text.into());
         }
-        events.fact(1, secs(100), &TraceEvent::Destroyed { shard, replica });
+        events.fact(1, secs(100), &TraceEvent::ReplicaDestroyed { shard, replica });
         (110..200).for_each(|at| events.fact(1, secs(at), &leads(1, at)));
         let violation = Violation::new(Invariant::Ranges, secs(200), "replica-77 of shard-1 is back".into());
         let story = events.story(&violation);

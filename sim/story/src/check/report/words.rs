@@ -19,10 +19,10 @@ impl Known {
             What::Fact(_, TraceEvent::Decision(_, text)) if text.ends_with("operator done") => None,
             What::Fact(
                 _,
-                TraceEvent::VersionUsed { .. }
+                TraceEvent::ClusterVersionRequired { .. }
                 | TraceEvent::FencingPersisted { .. }
                 | TraceEvent::UsersSent { .. }
-                | TraceEvent::PolicyDecided { .. }
+                | TraceEvent::AdminCommandAcknowledged { .. }
                 | TraceEvent::PolicyPersisted { .. },
             ) => None,
             What::Fact(node, TraceEvent::Decision(_, text)) => Some(format!("Prophet on node{node}: {text}")),
@@ -38,8 +38,8 @@ impl Known {
                 let (stays, goes) = (show::range(&left.range), show::range(&right.range));
                 return is_news.then(|| format!("{} splits and keeps {stays}; {} has {goes}", left.id, right.id));
             }
-            TraceEvent::Frozen { replica, shard } => format!("{replica} of {} is frozen", shard.id),
-            TraceEvent::Merging { shard, right } => format!("{shard} waits for the keys of {}", right.id),
+            TraceEvent::ShardFrozen { replica, shard } => format!("{replica} of {} is frozen", shard.id),
+            TraceEvent::ShardMerging { shard, right } => format!("{shard} waits for the keys of {}", right.id),
             TraceEvent::Merged { left, right, .. } => {
                 self.learn(left)?;
                 format!("{} absorbs {} and has {}", left.id, right.id, show::range(&left.range))
@@ -47,7 +47,7 @@ impl Known {
             TraceEvent::RangeDeleted { shard, replica, index, range, .. } => {
                 format!("{replica} of {shard} deletes {} at index {index}", show::range(range))
             }
-            TraceEvent::Opened { shard, replica, index, .. } => {
+            TraceEvent::ReplicaOpened { shard, replica, index, .. } => {
                 format!("opens {replica} of {shard}, applied up to index {index}")
             }
             TraceEvent::Voted { shard, replica, term, vote } if vote.is_none() => {
@@ -69,7 +69,7 @@ impl Known {
             TraceEvent::SnapshotInstalled { shard, replica, index, .. } => {
                 format!("{replica} of {shard} has installed a snapshot of index {index}")
             }
-            TraceEvent::Destroyed { shard, replica } => format!("{replica} of {shard} is destroyed"),
+            TraceEvent::ReplicaDestroyed { shard, replica } => format!("{replica} of {shard} is destroyed"),
             TraceEvent::Quarantined { shard, replica, reason } => {
                 format!("{replica} of {shard} is quarantined: {reason}")
             }
@@ -77,7 +77,7 @@ impl Known {
             TraceEvent::Disk(DiskEvent::ValueLost(key)) => format!("takes the value of \"{key}\" for lost"),
             TraceEvent::Disk(DiskEvent::Flushing(file)) => format!("a flush to {file} begins"),
             TraceEvent::Disk(DiskEvent::Flushed(file)) => format!("the flush to {file} ends"),
-            TraceEvent::Disk(DiskEvent::WroteThrough(file)) => format!("a commit flushes all rows to {file} at once"),
+            TraceEvent::Disk(DiskEvent::CommitBypassedWal(file)) => format!("a commit flushes all rows to {file} at once"),
             TraceEvent::OrphanedRangeKept { range } => format!("keeps its rows of {}", show::range(range)),
             TraceEvent::RecoveryForced { range, .. } => format!("{} go on without their majority", show::range(range)),
             TraceEvent::UsersApplied { hash } => format!("knows the list of users {hash:016x}"),

@@ -19,11 +19,11 @@ const ADMIN_RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the next write pause stays reserved for a snapshot that scans will share, once its coordinator has
 /// announced it. Counts from the end of the cooldown that follows each pause.
-const SHARED_RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
+const SHARED_SNAPSHOT_RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The age at which a consistent snapshot that scans share may be released to make room for the next one. The scan that
 /// reads it may have been abandoned.
-const SHARED_AGE_MAX: Duration = Duration::from_secs(2);
+const SHARED_SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The delay before a coordinator retries when the store is at its limit of consistent snapshots. It is short because
 /// most scans release their shared snapshot within a few requests.
@@ -38,7 +38,7 @@ pub enum SnapshotPurpose {
     Admin,
     /// Scans that could not get a consistent result on their own, and share one snapshot. One such snapshot does not
     /// count towards the store's limit.
-    Shared,
+    SharedByScans,
 }
 
 impl ConsistentSnapshots {
@@ -49,8 +49,8 @@ impl ConsistentSnapshots {
         purpose: SnapshotPurpose,
         cx: &Context,
     ) -> Option<ConsistentSnapshotReply> {
-        if purpose != SnapshotPurpose::Shared && cx.now < self.reserved_for_shared_until {
-            return self.check_view_limit(purpose, cx).or(Some(ConsistentSnapshotReply::UseShared));
+        if purpose != SnapshotPurpose::SharedByScans && cx.now < self.shared_snapshots_only_until {
+            return self.check_view_limit(purpose, cx).or(Some(ConsistentSnapshotReply::MustUseSharedSnapshot));
         }
         match purpose {
             // Reserve the next pause even if this store pauses now: another store may reject the attempt, and the retry
@@ -62,9 +62,9 @@ impl ConsistentSnapshots {
                     cx.id
                 )));
             }
-            SnapshotPurpose::User | SnapshotPurpose::Shared => {}
+            SnapshotPurpose::User | SnapshotPurpose::SharedByScans => {}
         }
-        if self.is_paused() || cx.now < self.cooldown_until || self.pinned.contains_key(&id) {
+        if self.is_paused() || cx.now < self.next_pause_allowed_at || self.pinned.contains_key(&id) {
             return Some(ConsistentSnapshotReply::RetryLater(format!("{} has just paused for another cut", cx.id)));
         }
         self.check_view_limit(purpose, cx)
@@ -72,23 +72,23 @@ impl ConsistentSnapshots {
 
     /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceShared`]: reserves the next write pause for a shared
     /// snapshot, and returns how long the coordinator should wait for it.
-    pub fn announce_shared(&mut self, cx: &mut Context) -> ConsistentSnapshotReply {
-        self.reserved_for_shared_until = self.cooldown_until.max(cx.now) + SHARED_RESERVATION_TIMEOUT;
-        if cx.now < self.cooldown_until {
-            return ConsistentSnapshotReply::RetryAfter(self.cooldown_until.since(cx.now));
+    pub fn reserve_pause_for_shared_snapshot(&mut self, cx: &mut Context) -> ConsistentSnapshotReply {
+        self.shared_snapshots_only_until = self.next_pause_allowed_at.max(cx.now) + SHARED_SNAPSHOT_RESERVATION_TIMEOUT;
+        if cx.now < self.next_pause_allowed_at {
+            return ConsistentSnapshotReply::RetryAfter(self.next_pause_allowed_at.since(cx.now));
         }
-        if self.check_view_limit(SnapshotPurpose::Shared, cx).is_some() {
-            let is_old = |since| cx.now.since(since) >= SHARED_AGE_MAX;
+        if self.check_view_limit(SnapshotPurpose::SharedByScans, cx).is_some() {
+            let is_old = |since| cx.now.since(since) >= SHARED_SNAPSHOT_AGE_MAX;
             let old = self
                 .pinned
                 .iter()
-                .filter(|(_, snapshot)| snapshot.purpose == SnapshotPurpose::Shared && is_old(snapshot.since));
+                .filter(|(_, snapshot)| snapshot.purpose == SnapshotPurpose::SharedByScans && is_old(snapshot.since));
             if let Some((&unused, _)) = old.min_by_key(|(_, snapshot)| snapshot.last_request_at) {
                 probe!(ConsistentSnapshots, "a shared cut gives its slot to the next one");
                 self.release(unused, &mut cx.out);
             }
         }
-        let is_ready = !self.is_paused() && self.check_view_limit(SnapshotPurpose::Shared, cx).is_none();
+        let is_ready = !self.is_paused() && self.check_view_limit(SnapshotPurpose::SharedByScans, cx).is_none();
         ConsistentSnapshotReply::RetryAfter(if is_ready { Duration::ZERO } else { SLOT_RETRY_DELAY })
     }
 
@@ -97,8 +97,8 @@ impl ConsistentSnapshots {
     pub(super) fn check_view_limit(&self, purpose: SnapshotPurpose, cx: &Context) -> Option<ConsistentSnapshotReply> {
         let without_view = self.pause.iter().filter(|pause| pause.ticket.is_some()).map(|pause| pause.purpose);
         let purposes = Vec::from_iter(self.pinned.values().map(|snapshot| snapshot.purpose).chain(without_view));
-        let is_reserved_slot_taken = purposes.contains(&SnapshotPurpose::Shared);
-        if purpose == SnapshotPurpose::Shared && !is_reserved_slot_taken {
+        let is_reserved_slot_taken = purposes.contains(&SnapshotPurpose::SharedByScans);
+        if purpose == SnapshotPurpose::SharedByScans && !is_reserved_slot_taken {
             return None;
         }
         let limit = cx.config.snapshots_max.max(2) - usize::from(purpose != SnapshotPurpose::Admin);

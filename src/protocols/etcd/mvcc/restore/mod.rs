@@ -53,7 +53,7 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
             return Err(Error::unavailable("the keyspaces are being repaired after a restore from snapshots"));
         }
         match host.leader_of(&rows::repair_status_key(), 0) {
-            Some(node) if node != host.identity().1 => {
+            Some(node) if node != host.cluster_and_node_id().1 => {
                 let call = Call { command: Some(Command::Repair(Empty {})), ..Call::default() };
                 // Ignore the result: the next iteration reads the repair's status row, which shows whether the repair
                 // is done.
@@ -71,7 +71,7 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
 /// aborts any repair in progress. Several nodes would keep aborting each other.
 pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
     let host = &shared.host;
-    let leads = host.leader_of(&rows::repair_status_key(), 0) == Some(host.identity().1);
+    let leads = host.leader_of(&rows::repair_status_key(), 0) == Some(host.cluster_and_node_id().1);
     if !leads || host.restore_number() == 0 {
         return;
     }
@@ -101,7 +101,7 @@ async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     if fence.row.as_ref().is_some_and(|row| *row >= number_value(restore)) {
         return Ok(());
     }
-    fence.replace([number_value(0), number_value(host.random())].concat().into()).await?;
+    fence.replace_status_row([number_value(0), number_value(host.random())].concat().into()).await?;
     for name in shared.keyspace_names().await? {
         match Repair::new(shared, &fence, &name).run(restore).await {
             // Skip a corrupt keyspace. It serves no requests, and must not block the other keyspaces or `ctl restore`.
@@ -111,7 +111,7 @@ async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
             outcome => outcome?,
         }
     }
-    fence.replace(number_value(restore)).await
+    fence.replace_status_row(number_value(restore)).await
 }
 
 /// Makes each write of a repair conditional on the [row with the repair's status](rows::repair_status_key) being
@@ -122,7 +122,7 @@ struct RepairFence<'a> {
 }
 
 impl RepairFence<'_> {
-    async fn replace(&mut self, row: Bytes) -> Result<(), Error> {
+    async fn replace_status_row(&mut self, row: Bytes) -> Result<(), Error> {
         self.write(vec![(rows::repair_status_key(), Edit::Put(row.clone()))]).await?;
         self.row = Some(row);
         Ok(())
@@ -141,7 +141,7 @@ impl RepairFence<'_> {
             otherwise: Vec::new(),
         };
         // Use the disk reserve: only a compaction can free a full disk, and compactions have to wait for the repair.
-        let result = self.storage.transact(program, SpacePolicy::Reserve).await?;
+        let result = self.storage.transact(program, SpacePolicy::MayUseReserve).await?;
         if result.conditions_held { Ok(()) } else { Err(Error::unavailable("another node has taken over the repair")) }
     }
 }

@@ -36,7 +36,7 @@ pub(super) struct Repair<'a> {
     name: &'a str,
     rows: RowKeys,
     /// The highest revision seen in any row so far.
-    revision: i64,
+    highest_seen_revision: i64,
     /// The latest event of each key that has not been compared with its per-key row yet, by row key.
     events: BTreeMap<Bytes, Event>,
     event_bytes: usize,
@@ -49,7 +49,7 @@ impl<'a> Repair<'a> {
             fence,
             name,
             rows: RowKeys::for_keyspace(name),
-            revision: 0,
+            highest_seen_revision: 0,
             events: BTreeMap::new(),
             event_bytes: 0,
         }
@@ -70,7 +70,7 @@ impl<'a> Repair<'a> {
         let trimmed = self.last_trimmed_revision(&head).await?;
         self.replay_after(trimmed).await?;
         self.attach_keys().await?;
-        let head = Head { revision: head.revision.max(self.revision), ..head };
+        let head = Head { revision: head.revision.max(self.highest_seen_revision), ..head };
         // Do not raise the revision of a keyspace that was never written. It would then count as used, and its user
         // would lose access to the default keyspace if `ctl etcd give` has assigned that.
         if head.is_unused() {
@@ -121,7 +121,7 @@ impl<'a> Repair<'a> {
     }
 
     async fn has_all_parts(&self, row: &LogRow) -> Result<bool, Error> {
-        let key = |number| self.rows.part(row.after, row.commits, number).into();
+        let key = |number| self.rows.staged_part_key(row.after, row.commits, number).into();
         let parts = row.parts.len();
         Ok(parts == 0 || self.shared.storage.count(KeyRange { start: key(0), end: key(parts) }).await? == parts as u64)
     }
@@ -132,14 +132,14 @@ impl<'a> Repair<'a> {
             for (_, row) in page {
                 let Ok(batch) = LogBatch::decode(row) else { continue };
                 let row = &batch.row;
-                self.revision = self.revision.max(row.last);
+                self.highest_seen_revision = self.highest_seen_revision.max(row.last);
                 // Skip a large commit that has lost one of its part rows, because replaying the rest would apply half a
                 // transaction.
                 if !self.has_all_parts(row).await? {
                     continue;
                 }
                 for number in 0..row.parts.len() {
-                    let part = self.shared.storage.get(self.rows.part(row.after, row.commits, number)).await?;
+                    let part = self.shared.storage.get(self.rows.staged_part_key(row.after, row.commits, number)).await?;
                     if let Some(Ok(part)) = part.map(LogBatch::decode) {
                         self.add(&part.row.events).await?;
                     }
@@ -153,7 +153,7 @@ impl<'a> Repair<'a> {
     async fn add(&mut self, events: &[Event]) -> Result<(), Error> {
         for event in events {
             self.event_bytes += event.encoded_len();
-            self.events.insert(self.rows.current(&event.key_value().key), event.clone());
+            self.events.insert(self.rows.current_value_key(&event.key_value().key), event.clone());
             if self.events.len() >= BATCH_ROWS || self.event_bytes >= self.shared.limits.part_bytes {
                 self.flush().await?;
             }
@@ -185,13 +185,13 @@ impl<'a> Repair<'a> {
     /// missing. Without either of them, the key would never expire. A stale attachment is harmless, because the key's
     /// own row is authoritative.
     async fn attach_keys(&mut self) -> Result<(), Error> {
-        let prefix = self.rows.current(&[]);
+        let prefix = self.rows.current_value_key(&[]);
         let mut rest = Some(KeyRange::of_prefix(&prefix));
         while let Some(page) = self.next_page(&mut rest).await? {
             let mut needed = BTreeSet::new();
             for (key, row) in page {
                 let Ok(KeyValue { mod_revision, lease, .. }) = KeyValue::decode(row) else { continue };
-                self.revision = self.revision.max(mod_revision);
+                self.highest_seen_revision = self.highest_seen_revision.max(mod_revision);
                 if lease != 0 {
                     needed.insert((self.rows.attachment(lease, &key[prefix.len()..]), Bytes::new()));
                     needed.insert((self.rows.lease(lease), lease_value(lease, LOST_LEASE_TTL)));
