@@ -63,7 +63,8 @@ pub trait Tagged: Sized {
     /// Decodes `value` into the field with the given tag.
     fn set_field(&mut self, tag: u32, value: &[u8]) -> Result<(), BadField>;
 
-    /// Returns this value with the tagged `fields` that followed its released encoding filled in.
+    /// Returns this value with its tagged fields set from `fields`, the list that follows the value's original
+    /// (released) encoding.
     fn with_fields(mut self, Fields(fields): Fields) -> Result<Self, BadField> {
         if !fields.is_sorted_by(|(one, _), (next, _)| one < next) {
             return Err(BadField::TagOutOfOrder);

@@ -16,7 +16,8 @@ const USER_PROPAGATION_DELAY: Duration = Duration::from_secs(8);
 /// Tracks how long a tool has been getting only 401 and 403 responses.
 #[derive(Default)]
 pub struct DenialTracker {
-    /// Start of the current unbroken series of denials by a node that can reach Prophet.
+    /// When the current unbroken series of 401 and 403 responses began. A response counts only if the node that sent it
+    /// can reach Prophet.
     denied_since: Option<Instant>,
 }
 

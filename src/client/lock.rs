@@ -24,8 +24,8 @@ use super::{Client, Event, Failure, Keys, Start, Step, Txn, When, retries::rando
 
 /// A lock is renewed after its TTL divided by this number.
 const RENEWAL_TTL_DIVISOR: u32 = 3;
-/// A holder considers its lock lost early by the TTL divided by this number, because a node's clock may run faster than
-/// its own.
+/// The holder of a lock considers it lost some time before its TTL ends, because a node's clock may run faster than the
+/// holder's. That safety margin is the TTL divided by this number.
 const SAFETY_MARGIN_TTL_DIVISOR: u32 = 10;
 /// The per-node timeout of lock requests is the TTL divided by this number, which leaves time to fail over to another
 /// node.
@@ -239,8 +239,9 @@ impl<E: Env> LockTask<E> {
         let taken = self.client.txn(&take).await?;
         let token = match (taken.is_then, taken.results.as_deref()) {
             (true, Some([set])) => set.version,
-            // A retry found the transaction applied, but its results were not kept. Read the key instead: its version
-            // is still the token, since no renewal has changed it yet.
+            // An earlier attempt of this transaction took the lock, but the cluster did not keep its results. Read the
+            // lock's key instead. The fencing token is the version with which the key was created, and no renewal has
+            // changed that version yet.
             (true, _) => {
                 self.client.get(&self.key).await?.filter(|own| own.value == self.holder).map(|own| own.version)
             }

@@ -86,8 +86,8 @@ pub(super) enum NodeRank {
     /// The node reported at this time that it is unavailable. The oldest report sorts first, so such nodes are tried in
     /// rotation.
     Unavailable(Instant),
-    /// The node has been unresponsive since this time. The shortest silence sorts first, because that node may only be
-    /// waiting for an election.
+    /// The node has been unresponsive since this time. The node that stopped responding most recently sorts first,
+    /// because it may only be waiting for an election.
     Unresponsive(Reverse<Instant>),
 }
 

@@ -126,7 +126,8 @@ impl Retries {
                     !in_flight.attempts.may_have_happened(),
                     "a write that may have been applied must keep its sequence number"
                 );
-                // Drop the old lease first, so that the new one reuses the same session.
+                // Return the session to the pool first, so that the next line leases the same session again, with a new
+                // sequence number.
                 in_flight.lease = None;
                 in_flight.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.StaleSequenceNumber));
                 response = in_flight.send(nodes, request, &key).await;

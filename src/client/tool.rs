@@ -109,9 +109,9 @@ impl ToolClient {
         buggify!(Backups, "tool-write-late");
         let attempts = Mutex::new(Attempts::default());
         let classify = |response| match final_response(response) {
-            // An earlier attempt has an unknown outcome. Only a result from the shard itself (200 or 412) is recorded
-            // in the session, and so prevents that attempt from being applied later. Report any other status as a
-            // failure.
+            // An earlier attempt of this write has an unknown outcome, and may still be applied. Only a result from the
+            // shard itself (200 or 412) rules that out, because the shard records it in the client's session and then
+            // skips duplicates. Report any other status as a failure.
             Ok(refusal) if lock(&attempts).may_have_happened() && !matches!(refusal.status, 200 | 412) => {
                 Err(failure_from_response(&refusal))
             }

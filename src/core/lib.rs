@@ -49,7 +49,7 @@ pub mod restore;
 pub mod shard;
 pub mod store;
 
-// A disk is all that the state machines see of the world.
+// `disk` is re-exported as `env`, because the disk is the only part of the environment that the state machines use.
 pub use matrixkv_base::{
     config, disk as env, invariant, log, planted, probe, read_trace, stored, tagged, tagged_fields, text, threshold,
     types, wire,

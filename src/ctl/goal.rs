@@ -168,7 +168,8 @@ impl AdminClient<'_> {
         if held > 0 {
             return Ok(Some(format!("{store} holds {held} replicas")));
         }
-        // No shard lists a replica on the store. Its heartbeats may still report replicas that it has yet to destroy.
+        // No shard has a member on the store any more. Also check the store's own heartbeats, which may still report
+        // replicas that it has yet to destroy.
         let is_reporting = |info: &cluster::Store| {
             info.last_heartbeat_ms_ago.is_some() && info.state != StoreState::Down && !info.silent
         };
@@ -217,7 +218,8 @@ mod tests {
 
     #[test]
     fn gap_detection_compares_shard_boundaries_as_bytes() {
-        // As text, the third boundary sorts before the second, and equals the fourth.
+        // Converted to text, with replacement characters for invalid UTF-8, these boundaries would be out of order: the
+        // third would sort before the second, and equal the fourth.
         let keys: [&[u8]; 6] = [b"", b"\x80P", b"\x81\x10", b"\x82\x10", "\u{1f511}".as_bytes(), b""];
         let exact = Vec::from_iter(keys.windows(2).map(|pair| Range::new(pair[0], pair[1])));
         let leave_out_keys = |ranges: Vec<Range>| {

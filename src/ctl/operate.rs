@@ -279,9 +279,9 @@ impl AdminClient<'_> {
                         OperatorLookup::Absent if self.env.now().since(began) > OPERATOR_START_TIMEOUT => {
                             return GoalWaitResult::ShardChanged;
                         }
-                        // A command on a whole store, such as a drain, has no operator that would show whether Prophet
-                        // accepted it. Report an unknown outcome, since resending it could undo a later command from
-                        // another administrator.
+                        // A command on a whole store, such as a drain, creates no operator, so after a lost response
+                        // nothing shows whether Prophet accepted it. Report an unknown outcome instead of resending the
+                        // command, which could undo a later command from another administrator.
                         OperatorLookup::Pending
                             if delivery != Delivery::Accepted
                                 && self.env.now().since(began) > OPERATOR_START_TIMEOUT
@@ -310,7 +310,7 @@ impl AdminClient<'_> {
                     return GoalWaitResult::Finished(CommandStatus::Unknown);
                 }
                 // Do not count an authorization error as a failed poll. The node may not have learned of a new token
-                // yet, and the wait must not end before it can.
+                // yet, and counting these errors could end the wait before it does.
                 Err(FetchError { message, is_denied: true }) => message,
                 Err(FetchError { message, .. }) => {
                     if let Some(shard) = goal.shard()
@@ -363,8 +363,8 @@ impl AdminClient<'_> {
                 let goal = Goal::StoreInState { store: store.clone(), state: StoreState::Draining };
                 self.is_reached(&goal).await
             }
-            // Assume progress: Prophet runs an operator for each of these commands, and the caller checks that
-            // operator.
+            // Count these goals as in progress. Prophet runs an operator for each of them, and the caller checks the
+            // state of that operator itself.
             Goal::IsLeader { .. } | Goal::HasVoter { .. } | Goal::HasNoReplica { .. } => true,
             Goal::SplitAt { .. }
             | Goal::MergedAt { .. }

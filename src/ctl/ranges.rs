@@ -13,9 +13,9 @@ use super::{
 use crate::out::{self, print_line};
 
 /// The maximum number of keys that are counted before a range is deleted. Counting also stops after
-/// [`COUNTED_BYTES_MAX`]. Counting costs time per key, whereas the deletion does not.
+/// [`KEY_COUNT_SCAN_BYTES_MAX`]. Counting costs time per key, whereas the deletion does not.
 const COUNTED_KEYS_MAX: u64 = PAGE_ROWS_MAX;
-/// The number of bytes after which the count of the keys to delete stops.
+/// Before a range is deleted, its keys are counted. Counting stops after this many bytes.
 const KEY_COUNT_SCAN_BYTES_MAX: usize = 16 << 20;
 
 /// The keys to delete.

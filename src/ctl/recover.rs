@@ -77,8 +77,8 @@ impl RecoveryImpact {
         if self.recovered_ranges.is_empty() {
             return print_line!("no transaction is torn");
         }
-        // Warn about transactions that only read a lost key too. A transaction's commit record is stored in the shard
-        // of its first key, even if that key is only read.
+        // The warning also covers transactions that merely read a lost key. A transaction's commit record is stored in
+        // the shard of its first key, even if that key is only read.
         print_line!("these transactions may be torn, so that only some of their writes remain, also on other keys:");
         self.recovered_ranges
             .iter()

@@ -267,8 +267,9 @@ impl<'a> RowParser<'a> {
         } else if !self.reader.is_escaped {
             self.unclosed_header = None;
         }
-        // Report truncation before the line's own parse error, which truncation may have caused. An unterminated
-        // closing line is fine: a shell's `$(...)` strips the final newline, and all rows are complete.
+        // If the file is truncated, report that instead of the last line's parse error, which the truncation may have
+        // caused. The `END_OF_ESCAPES` line may lack its newline: a shell's `$(...)` strips the final newline, and all
+        // rows before that line are complete.
         if self.has_escaped_rows && !has_end && line != END_OF_ESCAPES {
             bail!(
                 "the last line has no line end, so the file seems to be cut off. To {TRUNCATION_HINT}. If that line is whole, \

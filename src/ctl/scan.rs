@@ -334,8 +334,8 @@ fn parse_ttls(body: &[u8]) -> Result<Vec<RowTtl>> {
 /// closing line that tell `ctl load` so.
 fn rows_text(rows: &[(Bytes, Bytes)], ttls: &[RowTtl]) -> String {
     let plain: Option<String> = rows.iter().map(|(key, value)| plain_row(key, value)).collect();
-    // Use escapes if only the first row has an empty value, because `ctl load` would reject that row as a possible
-    // title.
+    // In plain TSV, `ctl load` rejects a first row that has no value and is not followed by another such row, because
+    // it may be a title line. Use the escaped format in that case.
     let has_title = rows.first().is_some_and(|(_, value)| value.is_empty())
         && rows.get(1).is_none_or(|(_, value)| !value.is_empty());
     if let Some(plain) = plain.filter(|_| !has_title && ttls.iter().all(Option::is_none)) {

@@ -208,9 +208,9 @@ impl PlacementSettings {
         self.space_ratios.iter().filter(|ratio| used > **ratio * store.capacity as f64).count()
     }
 
-    /// Groups `stores` by similar disk capacity, since Prophet fills stores in proportion to capacity. A store that
-    /// exceeds more disk usage thresholds than the emptiest of `all` is left out, since its free space limits what it
-    /// holds.
+    /// Groups `stores` by similar disk capacity, since Prophet fills stores in proportion to capacity. Omits each store
+    /// whose disk usage is above a threshold that the emptiest store in `all` is still below. What such a store holds
+    /// is limited by its free space rather than by its capacity.
     fn group_by_capacity<'a>(&self, stores: &[&'a Store], all: &[&Store]) -> Vec<Vec<&'a Store>> {
         let least = all.iter().map(|store| self.space_ratios_exceeded(store)).min();
         let mut stores =

@@ -326,7 +326,8 @@ async fn warn_of_empty_keyspace(env: &Platform, nodes: &[String], name: &str, sh
     let names = Vec::from_iter(keyspaces.iter().map(|keyspace| printable(&keyspace.name))).join(", ");
     match shared {
         Some(shared) if shared == name => {}
-        // The user named by `--keyspace` may have inherited the default keyspace.
+        // The name given with `--keyspace` matches no keyspace in use. It may still be right, because that user may own
+        // the keyspace that is listed as `default`.
         Some(shared) if keyspaces.iter().any(|keyspace| keyspace.name == Keyspace::DEFAULT) => eprintln!(
             "matrixkv: warning: unless {shared:?} has got the keyspace default, it names none of those in use: {names}"
         ),

@@ -64,9 +64,9 @@ pub struct SharedIdentity {
     identity: Arc<Mutex<Identity>>,
     /// The number of the last durable write batch, for each engine file in the data directory.
     durable: Vec<Arc<AtomicU64>>,
-    /// Each outgoing envelope announces this node's count of durable write batches. This range holds the latest batches
-    /// that are left out of that count, see [`Self::hide_batch_after`]. While the real count equals `end`, envelopes
-    /// announce `start`.
+    /// The range of recent write batches that this node leaves out of the count of durable batches which it announces
+    /// in each outgoing envelope, see [`Self::hide_last_batch_from_peers`]. As long as the real count equals the range's `end`,
+    /// envelopes announce its `start` instead.
     unannounced_batches: Arc<Mutex<std::ops::Range<u64>>>,
     /// Whether this node sends a hello that builds below [`matrixkv_base::types::ClusterVersion::OLDEST`] reject.
     locks_out_old_builds: Arc<AtomicBool>,
@@ -94,21 +94,21 @@ impl SharedIdentity {
         self.durable.iter().map(|durable| durable.load(Ordering::Acquire)).sum()
     }
 
-    /// Returns the count of write batches that envelopes announce, from which peers detect a stale copy of this data
-    /// directory. It includes all durable batches, except trailing ones that were hidden with
-    /// [`Self::hide_batch_after`].
+    /// Returns the count of write batches that this node announces in its outgoing messages. Peers remember the count,
+    /// and recognize a stale copy of this data directory by a lower one. It includes all durable batches, except the
+    /// latest ones if they were hidden with [`Self::hide_last_batch_from_peers`].
     pub fn announced_batch_count(&self) -> u64 {
         let batches = self.durable_batch_count();
         let hidden = self.unannounced_batches.lock().expect("lock poisoned");
         if batches == hidden.end { hidden.start } else { batches }
     }
 
-    /// Omits the write batch that the caller just committed from the batch count that outgoing envelopes announce. A
-    /// peer persists every count that it receives. That write raises the peer's own count, which this node persists
-    /// again, so idle nodes would otherwise keep each other writing.
+    /// Outgoing envelopes announce this node's count of write batches. This method leaves the batch that the caller
+    /// just committed out of that count. Otherwise idle nodes would keep each other writing: a peer persists every
+    /// count that it receives, that write raises the peer's own count, and this node persists that in turn.
     ///
-    /// `before` is the count before that commit, and no peer may depend on the batch being durable. As soon as any
-    /// other batch is committed, all batches are announced.
+    /// `before` is the count before the caller's commit. No peer may depend on the omitted batch being durable. As soon
+    /// as any other batch is committed, all batches are announced.
     pub fn hide_last_batch_from_peers(&self, before: u64) {
         let mut hidden = self.unannounced_batches.lock().expect("lock poisoned");
         let start = if before == hidden.end { hidden.start } else { before };
@@ -266,7 +266,8 @@ impl LinkFailure {
 pub struct SentWrites {
     /// The call ids of the most recent writes.
     pub recent: BTreeSet<CallId>,
-    /// The highest call id among the older writes, which are not tracked individually.
+    /// The highest call id among the writes that have been evicted from `recent`. Any call up to this id may have been
+    /// sent.
     pub highest_evicted_call: CallId,
 }
 

@@ -9,8 +9,8 @@ use super::{StopSignal, context::Context};
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Resolves when the node should start accepting connections. Only a standalone node with a `founding-wait` of zero
-/// waits for readiness.
+/// Resolves when the node should start accepting connections. That is immediately, except on a standalone node with a
+/// `founding-wait` of zero, which first waits a limited time to become ready.
 pub(super) async fn wait_until_accepting(context: Arc<Context>, stop: StopSignal) {
     let Context { env, config, router, .. } = &*context;
     if !config.is_standalone() || !config.prophet.founding_wait.is_zero() {

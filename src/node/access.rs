@@ -227,7 +227,8 @@ impl Caller {
     /// Returns an error unless the caller may execute `op`.
     pub fn require_op_access(&self, op: &Op) -> Result<(), Error> {
         match op {
-            // These operations can also affect other users' keys.
+            // These operations are not limited to a single key, so they could reach other users' keys. Only an
+            // administrator may execute them.
             Op::Split { .. } | Op::Export { .. } | Op::Scan { .. } | Op::Txn(_) | Op::Range(_) => {
                 self.require_role(Role::Admin)
             }

@@ -54,7 +54,7 @@ pub enum Cause {
     Contended,
     /// The key already records the maximum number of `Idempotency-Key`s.
     IdempotencyLimitReached {
-        /// Seconds until the key can record another one.
+        /// Seconds until the written key can record another `Idempotency-Key`.
         seconds: u64,
     },
     /// A limit on requests, connections or watchers has been reached.
@@ -172,7 +172,8 @@ impl Error {
         self.outcome
     }
 
-    /// Returns the cause, which implies nothing about the outcome.
+    /// Returns the cause of the failure. It does not tell whether the request took effect; see [`Self::outcome`] for
+    /// that.
     pub fn cause(&self) -> Cause {
         self.cause
     }

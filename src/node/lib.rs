@@ -154,7 +154,8 @@ impl From<EngineError> for NodeError {
         match error {
             EngineError::UnsupportedFormat { .. } => NodeError::Start(error.to_string()),
             EngineError::CorruptFile(fault, reason) => NodeError::BadFile(fault, reason),
-            // A mere read error also marks a value as corrupt, so this error does not prove that its bytes are wrong.
+            // A value is also reported as corrupt if the disk merely failed to read it. So classify the fault as
+            // unreadable: this error does not prove that the stored bytes are wrong.
             EngineError::CorruptValue(_) => NodeError::BadFile(
                 ReadFault::Unreadable,
                 FailedRead { message: error.to_string(), is_zeroed: false, shard: None },

@@ -57,7 +57,7 @@ pub trait Service: Send + Sync {
 pub enum PeerResponse {
     /// The response is known already.
     Ready(Response),
-    /// The response needs work, which the node runs as a task.
+    /// The response is not known yet. The node runs this future as a task to compute it.
     Pending(BoxFuture<'static, Response>),
 }
 

@@ -124,7 +124,8 @@ async fn run_until_exit(
         biased;
         Some(error) = failed.recv() => {
             stale_copy::save_fence_reason(&context, &error).await;
-            // Deciding what to do about corruption takes a while. The node keeps forwarding requests in the meantime.
+            // Hand the error to the task that decides what to do about corrupt files. That decision takes a while, and
+            // the node keeps forwarding requests to other nodes in the meantime.
             let _ = report_failure.send(keeper::corruption_event(&context, &disk_state, error)?);
             tokio::select! {
                 biased;

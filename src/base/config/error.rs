@@ -95,7 +95,8 @@ pub enum Warning {
         file: String,
         /// The key with its section.
         key: String,
-        /// Explains which interpretation applies, and how to write each one explicitly.
+        /// A message that explains which of the value's possible meanings applies, and how to write each of them
+        /// unambiguously.
         why: String,
     },
     /// An environment variable or a flag changes the node's data directory or identity.

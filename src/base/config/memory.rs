@@ -12,7 +12,7 @@ const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 const CACHE_MIN: u64 = 4 << 20;
 /// A cap on the page cache for simulations. In production only the memory limit applies.
 const PAGE_CACHE_BYTES_MAX: Threshold<u64> = threshold!("page-cache-bytes", u64::MAX);
-/// The maximum size of the [deferred rows](Limits::deferred_bytes) (flushed rows that are not in redb's B-tree yet), as
+/// The maximum size of the [deferred rows](Limits::deferred_rows_bytes_max) (flushed rows that are not in redb's B-tree yet), as
 /// a multiple of the WAL segment size. Limited because a node has to read all of them at startup.
 const DEFERRED_ROWS_SEGMENTS_MAX: usize = 32;
 /// The size in bytes below which a small `disk-reserve` does not shrink a WAL segment.
@@ -68,8 +68,9 @@ impl Limits {
 
     /// Returns the size in bytes of one WAL segment of `store.redb`. At most two segments are in memory.
     pub fn segment_bytes(&self) -> usize {
-        // Rows only take space in the data file once they are flushed. A nearly full disk must still be able to flush
-        // both segments, so they must fit into the disk reserve or the space held by the ballast file.
+        // Rows take space in the data file only once they are flushed from the WAL. A nearly full disk must still be
+        // able to flush both WAL segments, so their rows must fit into the disk reserve, or into the space that
+        // deleting the ballast (placeholder) file frees.
         let by_reserve = if self.disk_reserve == 0 { u64::MAX } else { (self.disk_reserve / 32).max(SEGMENT_MIN) };
         self.journal_bytes_max.min(usize::try_from(by_reserve.min(self.memory() / 32)).unwrap_or(usize::MAX))
     }

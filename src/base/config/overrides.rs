@@ -77,11 +77,13 @@ pub(super) fn hidden_data_dir_warnings(
     warnings
 }
 
-/// Warns about each key of the node's identity that an environment variable or a flag changes.
+/// Returns a warning for each of the [`IDENTITY_KEYS`] whose value an environment variable or a flag changes from what
+/// the configuration file implies.
 pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings, settings: &Settings) -> Vec<Warning> {
     host::normalize(&mut file_settings);
-    // A file that sets the node's role but neither `host` nor `peers` fully describes a node. If a variable or flag
-    // adds `host` or `peers`, it changes the name, addresses and peers that the file left at their defaults.
+    // A config file that sets the node's role, but neither `host` nor `peers`, is complete by itself. If an environment
+    // variable or a flag then sets `host` or `peers`, that changes the name, addresses and peers which the file left at
+    // their defaults.
     let is_complete = host::has_explicit_role(&file_settings) && !file_settings.is_set("host") && !file_settings.is_set("peers");
     let mut warnings = Vec::new();
     for key in IDENTITY_KEYS {

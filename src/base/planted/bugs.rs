@@ -72,7 +72,7 @@ bugs! {
     /// A restore from volume snapshots destroys the replica of a merged-away shard as soon as the surviving shard is
     /// serving. That replica may still have the newest log for other keys, which were split off before the merge.
     RestoreDestroysMergedReplica = "restore-absorber-first",
-    /// After a restore, shards regain their replicas only on stores that are within `low-space-ratio`.
+    /// After a restore, missing replicas are rebuilt only on stores whose disk usage is below `low-space-ratio`.
     RestoreOneReplica = "restore-one-replica",
     /// A removed replica deletes all of its rows, including those that a split moved to another shard. The replica
     /// never applied that split, so it has no proof that another copy of them exists.
@@ -447,8 +447,8 @@ bugs! {
     WatchSkipsCompactedChanges = "skip-forgotten",
     /// A watch continues after its user has lost the permission to read the keys.
     KeepStreamWithoutRights = "keep-stream-without-rights",
-    /// Deferred rows (flushed, but not in redb's B-tree yet) keep value log extents from being freed. However many
-    /// extents that is, the engine does not move the rows into the tree early.
+    /// The engine never moves deferred rows (flushed, but not in redb's B-tree yet) into the tree early, no matter how
+    /// many value log extents those rows keep from being freed.
     DeferRowsDespitePinnedExtents = "defer-for-long",
     /// The receiver of a snapshot sends no progress responses until the installation is complete.
     InstallSilently = "install-silently",
@@ -456,8 +456,8 @@ bugs! {
     CountRowHeaderAsValue = "count-head-of-long",
     /// After a restart, rows that earlier flushes moved into redb's B-tree are treated as still waiting to be moved.
     ForgetMovedRowsOnRestart = "forget-slices",
-    /// After a restart, a flushed row that is not in redb's B-tree yet is considered moved there by a flush that ran
-    /// before the row was written.
+    /// After a restart, a row that is still waiting in a sorted run is treated as already merged into redb's B-tree,
+    /// because a flush merged its key range before the row was written.
     EarlierFlushCoversLaterRow = "slice-covers-later",
     /// A leader does not throttle writes while its flush is falling behind.
     SkipWriteThrottling = "outrun-flush",

@@ -3,7 +3,7 @@
 
 use crate::types::{ReplicaId, ShardId};
 
-/// The reserved replica id that encodes [`GarbageOrigin::Spared`].
+/// The reserved replica id for garbage rows that belong to no replica any more ([`GarbageOrigin::Spared`]).
 const SPARED: ReplicaId = ReplicaId(u64::MAX);
 /// The reserved replica id that encodes [`GarbageOrigin::UnfinishedSnapshot`].
 const UNFINISHED: ReplicaId = ReplicaId(u64::MAX - 1);

@@ -18,7 +18,8 @@ use crate::{
 /// The values of `merge_after` and `split_load` if the encoding omits them.
 const DEFAULTS_IF_OMITTED: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING);
 
-/// The cluster settings in their released encoding, and whether tagged fields follow.
+/// The cluster settings, encoded as released builds expect them, and a flag that tells whether tagged fields (those
+/// added later) follow.
 pub(super) struct Form(ClusterSettings, bool);
 
 impl ReleasedEncoding for ClusterSettings {

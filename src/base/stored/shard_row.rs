@@ -24,12 +24,12 @@ impl<T> TrailingField for Option<T> {
 /// defined in `matrixkv-core`.
 #[allow(missing_docs, reason = "the state machine describes its fields")]
 pub struct ShardRow<First, Tail, Sessions, SessionTable, Replays, ReplayTable> {
-    /// The fields that the row had in the first release.
+    /// The fields that this row has had since the first release of MatrixKV. They are encoded first.
     pub first: First,
     /// The shard's replicated clock, which measures TTLs, in milliseconds.
     pub time: u64,
-    /// The transaction number up to which the shard rejects new primary locks, so that aborted transactions stay
-    /// aborted.
+    /// The shard rejects new primary locks of transactions whose number is at most this value, so that an aborted
+    /// transaction cannot take its primary lock again.
     pub fence: u64,
     /// The shard's state for merges and range deletions.
     pub tail: Tail,

@@ -21,7 +21,8 @@ const BACKUP: &[u8] = b"\xffbackup";
 /// The reserved prefix of the pseudo-grant that encodes a rotated token that is still valid. The token's hash and its
 /// expiry in milliseconds follow.
 const OLD_TOKEN: &[u8] = b"\xffold-token:";
-/// The reserved prefix of a final pseudo-grant, which signals that the user's tagged fields follow.
+/// A user's extra data is encoded as pseudo-grants, which have reserved key prefixes. The pseudo-grant with this prefix
+/// comes last, and signals that the user's tagged fields follow the list of grants.
 const FIELDS_FOLLOW: &[u8] = b"\xfffields";
 
 fn marker_grant(parts: &[&[u8]]) -> Grant {
@@ -37,8 +38,9 @@ impl User {
     /// Returns this user with `edit` applied, or the reason why the edit is rejected.
     #[doc(hidden)]
     pub fn apply_edit(self, edit: UserEdit) -> Result<User, UserEditError> {
-        // Keep the order of grants that a Prophet member with an older build produces, since all members must write the
-        // same row: new grants are appended, and a rotation re-appends all old tokens.
+        // All Prophet members must write the same row for this user, including those that run an older build. Order the
+        // grants as such a build does: new grants go at the end, and a token rotation moves all old tokens, which are
+        // encoded as grants, to the end.
         let mut grants = self.released_grants();
         if matches!(edit, UserEdit::Rotate { .. }) {
             grants.retain(|grant| !grant.prefix.starts_with(OLD_TOKEN));
@@ -63,16 +65,17 @@ impl User {
         backup.into_iter().chain(keyspace).chain(old_tokens)
     }
 
-    /// Returns the position of each pseudo-grant of [`Self::marker_grants`] within the encoded `grants`. The result is
-    /// empty if the pseudo-grants come last and in their default order.
+    /// The released encoding stores some fields of a user as pseudo-grants; see [`Self::marker_grants`]. Returns the
+    /// position of each pseudo-grant within the encoded `grants`, or an empty list if they come last and in their
+    /// default order.
     fn find_marker_positions(&self, grants: &[Grant]) -> Vec<usize> {
         let positions: Vec<_> =
             self.marker_grants().filter_map(|marker| grants.iter().position(|grant| *grant == marker)).collect();
         if positions.iter().copied().eq(self.grants.len()..grants.len()) { Vec::new() } else { positions }
     }
 
-    /// Returns the grants as the released encoding lists them: the real grants, with the pseudo-grants that encode
-    /// other fields inserted at their recorded positions.
+    /// Returns the grants in the form that released builds store: the real grants, plus pseudo-grants that encode the
+    /// user's other fields, each inserted at its recorded position.
     fn released_grants(&self) -> Vec<Grant> {
         let position_of = |nth: usize| self.pseudo_grant_positions.get(nth).copied().unwrap_or(usize::MAX);
         let mut markers: Vec<_> =

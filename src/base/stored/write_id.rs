@@ -14,24 +14,26 @@ use crate::{
     wire::{ConditionResult, RecentWrite, Scope, Sequence, WriteId},
 };
 
-/// The sentinel for an id within a client session. The real hash and the position in the session follow.
+/// A reserved hash value which marks an encoded write id as belonging to a client session. It is followed by the real
+/// hash and the write's position in the session.
 const SESSION_FOLLOWS: [u8; 16] = [0xff; 16];
-/// The sentinel hash that introduces an id for which the shard [stores the transaction's
-/// results](WriteId::with_stored_results) for retries.
+/// A reserved value that is encoded in place of a write id's hash. It signals that the real id follows, and that the
+/// shard [stores the transaction's results](WriteId::with_stored_results) for retries.
 const KEEPS_RESULTS: [u8; 16] = [0xfe; 16];
-/// The sentinel for an `Idempotency-Key` that is [scoped to a user](WriteId::scoped_to_user).
+/// A reserved value that is encoded in place of a write id's hash. It signals that an `Idempotency-Key` follows that is
+/// [scoped to a user](WriteId::scoped_to_user).
 const USER_FOLLOWS: [u8; 16] = [0xfd; 16];
-/// The sentinel hash that introduces an `Idempotency-Key` that [may be stored in an overflow row](WriteId::spilling)
+/// The sentinel hash that introduces an `Idempotency-Key` that [may be stored in an overflow row](WriteId::with_overflow_allowed)
 /// when the written key's own row holds too many ids.
 const MAY_SPILL: [u8; 16] = [0xfc; 16];
-/// The reserved write hash that encodes [`RecentWrite::Spill`].
+/// The sentinel hash that encodes [`RecentWrite::OverflowedToBucket`], the marker that a key has more write ids in overflow rows.
 const SPILLED: [u8; 16] = [0xfb; 16];
 /// The sentinel hash that introduces a write id with tagged fields.
 const FIELDS_FOLLOW: [u8; 16] = [0xfa; 16];
 
 impl WriteId {
-    /// Creates the id with this hash, which is recorded in the written key's row. A reserved hash is replaced with
-    /// zeros.
+    /// Creates a write id from `hash`, which is recorded in the written key's row. A few hash values serve as sentinels
+    /// in the stored encoding, and are replaced with zeros.
     pub(crate) fn from_hash(hash: [u8; 16]) -> WriteId {
         let is_reserved =
             [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW].contains(&hash);

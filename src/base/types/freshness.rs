@@ -8,7 +8,8 @@ use super::Instant;
 pub struct Freshness {
     /// The replica's last linearizable read must have begun after this time.
     pub last_read_required_after: Instant,
-    /// If the replica's last linearizable read did not begin after this time, a new one is started in the background.
+    /// If the replica's last linearizable read began at or before this time, a new one is started in the background to
+    /// keep later reads fresh.
     pub preferred: Instant,
 }
 

@@ -298,7 +298,7 @@ pub enum TraceEvent {
     },
     /// A node has persisted a [policy](crate::wire::Policy) from Prophet, which holds the users, settings and drains.
     PolicyPersisted {
-        /// The version of the policy. A policy with a higher version is never older.
+        /// The version of the persisted users, settings and drains. A higher version never has older contents.
         stamp: u64,
     },
     /// A node has persisted its fencing state: what it knows about each peer's data directory, in order to detect stale
@@ -311,7 +311,7 @@ pub enum TraceEvent {
         /// The stores that the node knows to have permanently left the cluster.
         gone: Vec<StoreId>,
     },
-    /// A committed command deleted all values in a range. The rows are removed later, with [`ChangeCause::Sweep`].
+    /// A committed command deleted all values in a range. The rows are removed later, with [`ChangeCause::RangeTombstoneSweep`].
     RangeDeleted {
         /// The shard that owns the range.
         shard: ShardId,

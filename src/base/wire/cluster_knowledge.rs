@@ -41,7 +41,7 @@ pub struct ClusterKnowledge {
 }
 
 impl ClusterKnowledge {
-    /// Returns the policy's version, [`Policy::stamp`], or zero if there is no policy.
+    /// Returns the policy's version, [`ClusterPolicy::stamp`], or zero if there is no policy.
     pub fn stamp(&self) -> u64 {
         self.policy.as_ref().map_or(0, |policy| policy.stamp)
     }

@@ -18,7 +18,7 @@ pub enum SlowCause {
 }
 
 impl SlowCause {
-    /// All causes, in the order of [`NodeCondition::delays`].
+    /// All causes, in the order of [`NodeCondition::delay_by_cause`].
     pub const ALL: [SlowCause; 3] = [SlowCause::Cpu, SlowCause::Disk, SlowCause::Network];
 
     /// Returns the minimum delay at which a node can be considered slow for this cause, however fast its peers are.

@@ -62,8 +62,8 @@ pub enum ConsistentSnapshotStep {
     /// Resumes writes, and confirms leadership of the shards whose logs have not changed since the view was pinned.
     /// These shards become the store's parts of the snapshot.
     ResumeWrites,
-    /// Requests the key ranges of the shards that the store contributes to the snapshot, which [`Self::Resume`] has
-    /// already returned once.
+    /// Requests the key ranges of the shards that the store contributes to the snapshot. The response to
+    /// [`Self::ResumeWrites`] contains the same ranges.
     ShardViews,
     /// Reads a page of rows in ascending order from the shard that contains the start of the range.
     Page {
@@ -109,7 +109,7 @@ pub enum ConsistentSnapshotStep {
         bytes_max: u32,
     },
     /// Announces a snapshot that the scans of all nodes will share, and asks how long it is until the store would
-    /// accept [`Self::PauseShared`]. From then on, the store tells other requesters to copy the shared snapshot instead
+    /// accept [`Self::PauseForSharedSnapshot`]. From then on, the store tells other requesters to copy the shared snapshot instead
     /// of pausing writes. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AnnounceSharedSnapshot,
     /// Pauses writes for a snapshot that is shared by the scans of all nodes. A store holds a limited number of
@@ -165,22 +165,22 @@ pub enum ConsistentSnapshotReply {
     NotFound,
     /// The page contains a corrupt value that no replica can read.
     Lost(String),
-    /// Response to [`ConsistentSnapshotStep::Revisions`].
+    /// Response to [`ConsistentSnapshotStep::ListShardRevisions`].
     Revisions(StoreId, Incarnation, Vec<ShardViewRevision>),
     /// Response to [`ConsistentSnapshotStep::ChangedKeys`].
     ChangedKeys(ChangedKeys),
-    /// Response to [`ConsistentSnapshotStep::AnnounceShared`]: how long to wait before retrying, or zero if the store
+    /// Response to [`ConsistentSnapshotStep::AnnounceSharedSnapshot`]: how long to wait before retrying, or zero if the store
     /// is ready to pause.
     RetryAfter(Duration),
     /// Response to [`ConsistentSnapshotStep::Pause`]: the store currently pauses writes only for snapshots that the
-    /// scans of all nodes share, so this snapshot must be a [`ConsistentSnapshotStep::Copy`] of the next shared one.
-    /// Sent only by a store that has received [`ConsistentSnapshotStep::AnnounceShared`].
+    /// scans of all nodes share, so this snapshot must be a [`ConsistentSnapshotStep::CopySharedSnapshot`] of the next shared one.
+    /// Sent only by a store that has received [`ConsistentSnapshotStep::AnnounceSharedSnapshot`].
     MustUseSharedSnapshot,
-    /// A [`Self::Page`] together with its [`ConsistentSnapshotPage::stamp`]. Shards have a timestamp only from
+    /// A [`Self::Page`] together with its [`ConsistentSnapshotPage::ttl_base_unix_ms`]. Shards have a timestamp only from
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so an older build never receives this variant or
-    /// [`Self::StampedRevisions`].
+    /// [`Self::RevisionsWithTimes`].
     PageWithTimestamp(ConsistentSnapshotPage, u64),
-    /// Replaces [`Self::Revisions`] if some of the shards have a timestamp, and adds the times of those shards.
+    /// Replaces [`Self::ListShardRevisions`] if some of the shards have a timestamp, and adds the times of those shards.
     RevisionsWithTimes(StoreId, Incarnation, Vec<ShardViewRevision>, Vec<ShardViewTime>),
 }
 
@@ -219,7 +219,7 @@ pub struct ShardViewTime {
     /// The time on the shard's replicated clock, which measures TTLs, at the moment of the snapshot, in milliseconds.
     pub time: u64,
     /// The Unix time in milliseconds from which the shard's remaining TTLs count, as in
-    /// [`ConsistentSnapshotPage::stamp`].
+    /// [`ConsistentSnapshotPage::ttl_base_unix_ms`].
     pub ttl_base_unix_millis: u64,
 }
 
@@ -230,7 +230,8 @@ pub struct ChangedKeys {
     pub keys: Vec<Bytes>,
     /// Ranges in which any key may have changed, because the range was deleted or the store has discarded its history.
     pub ranges: Vec<KeyRange>,
-    /// The `after` revision for the next page, or `None` if this page reaches the snapshot.
+    /// The `after` revision with which to request the next page, or `None` if this page lists all changes up to the
+    /// consistent snapshot.
     pub next_page_revision: Option<u64>,
 }
 
@@ -244,7 +245,7 @@ pub struct ConsistentSnapshotPage {
     /// The end key of the shard, or empty for the last shard.
     pub end: Bytes,
     /// The Unix time in milliseconds from which the remaining TTLs count. Not serialized with the page:
-    /// [`ConsistentSnapshotReply::StampedPage`] carries it.
+    /// [`ConsistentSnapshotReply::PageWithTimestamp`] carries it.
     #[serde(skip)]
     pub ttl_base_unix_ms: Option<u64>,
 }

@@ -28,10 +28,10 @@ pub enum Op {
         /// What to return for each row.
         detail: ScanDetail,
         /// The direction of the scan. A descending scan is also routed to the shard that contains the start of the
-        /// range. If the range extends beyond that shard, the response is [`RangeReply::Next`] with the shard's end
+        /// range. If the range extends beyond that shard, the response is [`RangeReply::ContinueAt`] with the shard's end
         /// key.
         order: Order,
-        /// Whether to return the page as [`RangeReply::Part`], which includes its revision. A scan over several pages
+        /// Whether to return the page as [`RangeReply::ScanPageWithRevision`], which includes its revision. A scan over several pages
         /// uses that to verify later that the page has not changed. Requires
         /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
         is_verifiable: bool,
@@ -44,7 +44,7 @@ pub enum Op {
         view: Option<PinnedViewId>,
         /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
-        /// Whether to include [`Exported::ttls`]. The value in the first request applies to all pages.
+        /// Whether to include [`ExportedPage::ttls`]. The value in the first request applies to all pages.
         wants_ttls: bool,
     },
     /// Splits the shard that contains `key`.
@@ -84,7 +84,7 @@ impl ScanDetail {
     }
 }
 
-/// A value with its TTL, as returned by a [`ScanDetail::Timed`] scan. The struct is encoded into the row's value, so
+/// A value with its TTL, as returned by a [`ScanDetail::ValuesWithTtls`] scan. The struct is encoded into the row's value, so
 /// that pages of such rows can be combined and verified by the same code as pages of plain values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimedValue {
@@ -92,7 +92,7 @@ pub struct TimedValue {
     pub value: Value,
     /// The remaining TTL in milliseconds, if the key has one.
     pub millis_left: Option<u64>,
-    /// The Unix time in milliseconds from which `millis_left` counts, as in [`Exported::stamp`].
+    /// The Unix time in milliseconds from which `millis_left` counts, as in [`ExportedPage::ttl_base_unix_millis`].
     pub stamp: Option<u64>,
 }
 
@@ -268,7 +268,7 @@ pub struct DataRequest {
 }
 
 impl DataRequest {
-    /// Creates a request that is not a [local read](Self::is_local).
+    /// Creates a request that is not a [local read](Self::is_local_read).
     pub fn new(shard: ShardId, epoch: Epoch, timeout: Duration, op: Op) -> DataRequest {
         DataRequest { shard, epoch, timeout, op, is_local_read: false }
     }
@@ -301,7 +301,7 @@ pub enum OpResult {
     },
     /// A page of a scan that only counts keys or bytes.
     Counted {
-        /// The number of keys in the page, or their stored size in bytes for [`ScanDetail::Size`].
+        /// The number of keys in the page, or their stored size in bytes for [`ScanDetail::StoredBytes`].
         keys: u64,
         /// The start key of the next page, or `None` at the end of the range.
         next: Option<Bytes>,

@@ -135,7 +135,7 @@ impl Write {
         Write { id: Some(WriteId::from_hash(hash.to_be_bytes())), ..self }
     }
 
-    /// Returns this write with an id like [`Self::once`], but makes the shard reject a different change that reuses
+    /// Returns this write with an id like [`Self::with_deduplication_id`], but makes the shard reject a different change that reuses
     /// `name`.
     pub fn with_idempotency_key(self, name: &[u8]) -> Write {
         let write = self.with_deduplication_id(name);
@@ -143,7 +143,7 @@ impl Write {
     }
 
     /// Returns this write with an id derived from its position in a client session. Panics in the same cases as
-    /// [`Self::once`].
+    /// [`Self::with_deduplication_id`].
     pub fn in_session(self, sequence: Sequence) -> Write {
         let id = WriteId::in_session(sequence, &(&self.key, self.when, self.idempotent_change(), self.ttl));
         Write { id: Some(id), ..self }

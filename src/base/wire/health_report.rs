@@ -74,7 +74,8 @@ pub enum HealthNote {
     SuspectConfig,
     /// The node has neither a host nor peers configured, so no other machine can join it.
     Standalone,
-    /// The message is the `host:port` of the node's HTTP API, which the consoles of other nodes link to.
+    /// Not a problem: the note's message is the `host:port` of the node's HTTP API, to which the web consoles of other
+    /// nodes link.
     ConsoleAddress,
     /// The node ignores other stores because their data directories may be stale copies or have left the cluster. The
     /// message lists the stores and the reasons.

@@ -95,11 +95,11 @@ impl Ttl {
 pub struct Read {
     /// The key to read.
     pub key: Bytes,
-    /// The fields of [`Found`] that the sender needs.
+    /// The fields of [`FoundValue`] that the sender needs.
     pub detail: ReadDetail,
 }
 
-/// Selects the fields of [`Found`] that are filled in. Each level includes the previous ones.
+/// Selects the fields of [`FoundValue`] that are filled in. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadDetail {
     /// Only the value.
@@ -121,7 +121,7 @@ pub struct Write {
     pub edit: Edit,
     /// The key's TTL after the write.
     pub ttl: Ttl,
-    /// The id that deduplicates retries of the write, if any. Set by [`Write::once`].
+    /// The id that deduplicates retries of the write, if any. Set by [`Write::with_deduplication_id`].
     pub id: Option<WriteId>,
     /// The fields of [`Written`] that the sender needs.
     pub detail: WriteDetail,
@@ -184,13 +184,13 @@ pub struct Written {
     pub numeric_result: i64,
     /// The value before the write, if the key existed.
     pub old_value: Option<Value>,
-    /// Which of the fields are filled in. This only selects the wire encoding, and may differ from the requested level,
-    /// so callers should rely on the level that they requested.
+    /// Which fields of this result are filled in. This only selects the wire encoding, and may differ from the
+    /// [`WriteDetail`] that the write requested, so callers should rely on the one that they requested.
     pub detail: WriteDetail,
 }
 
 impl Written {
-    /// The result of a plain write, and of a split.
+    /// The result of an unconditional write that returns no details. Also used as the result of a shard split.
     pub const DONE: Written = Written {
         condition_result: ConditionResult { is_applied: true, version: None },
         numeric_result: 0,
@@ -213,7 +213,7 @@ pub struct ConditionResult {
 pub enum RecentWrite {
     /// The id of a write, and its result.
     Id(WriteId, ConditionResult),
-    /// Notes that the key's row was full, so that the id of a write was recorded in one of the key's overflow
-    /// [rows](WriteId::bucket).
+    /// A marker that the key's row had no room for the id of a write, so the id was recorded in one of the key's
+    /// [overflow rows](WriteId::bucket).
     OverflowedToBucket,
 }

@@ -171,14 +171,15 @@ pub enum Body {
     RequestAddresses,
     /// The response to [`Self::RequestAddresses`]: Prophet's latest record of the sending store.
     Addresses(Box<StoreInfo>),
-    /// How full the sending store's disk is. Sent on each change, and with each [`Self::Alive`] while the disk is full.
+    /// How full the sending store's disk is. Sent on each change, and with each [`Self::StoreAlive`] while the disk is full.
     Fullness(Fullness),
     /// Notifies a member of Prophet's group that it was removed and should rejoin, unlike [`Self::MemberRemoved`].
     MemberReplaced(ReplicaId),
-    /// A store-level heartbeat like [`Self::Alive`] that also carries the sender's wall clock. Requires
+    /// A store-level heartbeat like [`Self::StoreAlive`] that also carries the sender's wall clock. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AliveWithWallClock {
-        /// Shards that the heartbeat does not cover: both stores have a replica, but the sender's is out of service.
+        /// The shards for which this heartbeat is no sign of life: both stores have a replica of them, but the sender's
+        /// replica is out of service.
         excluded_shards: Vec<ShardId>,
         /// The sender's wall clock, in milliseconds since the Unix epoch.
         unix_millis: u64,
@@ -239,8 +240,8 @@ pub struct RemovalNotice {
     pub shard: ShardId,
     /// The removed replica.
     pub replica: ReplicaId,
-    /// An epoch of the shard in which the replica is not a member. If the notice comes from another replica, that
-    /// replica holds the shard's key range as of this epoch's `version`.
+    /// An epoch of the shard in which the removed replica is no longer a member. If another replica sent this message,
+    /// the sender holds the key range that the shard had at this epoch's `version`.
     pub epoch: Epoch,
 }
 
@@ -389,13 +390,13 @@ pub enum Response {
     ConsistentSnapshot(ConsistentSnapshotReply),
     /// Response to [`Request::Poll`]. The error explains why the store cannot serve the watch at the moment.
     Polled(Result<Vec<SpanUpdate>, String>),
-    /// Response to [`Request::ScanCursor`]: the cursor's key, or `None` if the node does not know the cursor.
+    /// Response to [`Request::ResolveScanCursor`]: the cursor's key, or `None` if the node does not know the cursor.
     ScanCursor(Option<Bytes>),
     /// Response to [`Request::KnowsWatchTokenIssuer`].
     KnowsWatchTokenIssuer(bool),
     /// Response to [`Request::Disk`].
     Disk(DiskReply),
-    /// Response to [`Request::Top`], with the id of the responding store.
+    /// Response to [`Request::TopUsage`], with the id of the responding store.
     Top(crate::types::StoreId, Box<Top>),
     /// Response to [`Request::Etcd`].
     Etcd(EtcdMessage),

@@ -82,7 +82,7 @@ pub enum Change {
     Put(#[serde(deserialize_with = "shared::bytes")] Bytes, Ttl),
     /// Keeps the key's value, if it exists, but gives it a new version and applies the TTL.
     Keep(Ttl),
-    /// Deletes the key. If the key did not exist before, the transaction created and then deleted it.
+    /// Deletes the key. This is also the net change if the transaction created the key and then deleted it.
     Remove,
 }
 

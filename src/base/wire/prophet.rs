@@ -56,7 +56,7 @@ impl LeaderlessReplica {
 pub struct OrphanedKeysServedElsewhere {
     /// The former replica whose rows the store has kept.
     pub replica: ReplicaId,
-    /// The part of the kept rows that a live shard serves.
+    /// The part of the former replica's key range that a live shard now serves.
     pub range: KeyRange,
 }
 
@@ -290,7 +290,7 @@ pub enum ProphetReply {
     ShardExplanation(Vec<String>),
     /// Unused. Kept because postcard numbers variants by position.
     Health(Health),
-    /// Response to [`ProphetRequest::LogEnd`]: the term and index of the last log entry.
+    /// Response to [`ProphetRequest::LastLogPosition`]: the term and index of the last log entry.
     LogEnd((u64, u64)),
     /// Prophet cannot serve the request at the moment, and the sender may retry.
     RetryLater(String),
@@ -304,7 +304,7 @@ pub enum ProphetReply {
     HealthView(Box<ProphetHealthView>),
     /// Response to [`ProphetRequest::Policy`], with `None` if the sender's copy is current.
     Policy(Option<Box<ClusterPolicy>>),
-    /// Response to [`ProphetRequest::Knowledge`].
+    /// Response to [`ProphetRequest::ClusterKnowledge`].
     ClusterKnowledge(Box<ClusterKnowledge>),
     /// Response to [`ProphetRequest::Activity`]: the splits and merges that the store should execute.
     SplitsAndMerges(Vec<SplitOrMergeCommand>),

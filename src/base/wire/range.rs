@@ -38,10 +38,11 @@ pub enum RangeOp {
     RaiseGeneration {
         /// Any key in the shard, by which the request is routed.
         key: Bytes,
-        /// The minimum generation, as in [`crate::config::ClusterSettings::first_generation`].
+        /// The minimum generation (the high bits of key versions) that the shard must use, as in
+        /// [`crate::config::ClusterSettings::first_generation`].
         generation: u64,
     },
-    /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeReply::Part) are unchanged since the
+    /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeReply::ScanPageWithRevision) are unchanged since the
     /// page's revision. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     CheckUnchanged(Span),
 }
@@ -68,8 +69,8 @@ impl FrozenShard {
 
 impl RangeOp {
     /// The highest generation (the high bits of a key's version) that a restore from a backup may set. Each recovery
-    /// from quorum loss starts a new generation, so the limit leaves room for as many recoveries again before versions
-    /// need all 64 bits.
+    /// from quorum loss increments the generation. The limit leaves room for another `KEY_VERSION_GENERATION_MAX` such recoveries
+    /// before versions need all 64 bits.
     pub const KEY_VERSION_GENERATION_MAX: u64 = 1 << 18;
 
     /// Returns the key by which the operation is routed.
@@ -122,9 +123,10 @@ pub enum RangeReply {
     },
     /// The whole range has been deleted, or the merge is complete.
     Done,
-    /// The sender must repeat the request at this key, which lies in a later shard. A range deletion has deleted the
-    /// keys before it. A merge finds the left neighbour of the frozen shard further right. A descending scan has to
-    /// start there.
+    /// The sender must repeat the request at this key, which lies in a later shard.
+    /// - For a range deletion, the keys before this key have been deleted.
+    /// - For a merge, the left neighbour of the frozen shard is at this key or further right.
+    /// - For a descending scan, the range extends into later shards, which have to be read first.
     ContinueAt(Bytes),
     /// The keys before this key have been deleted, but this key is locked. The sender must delete it separately, which
     /// waits for the lock, and then resume the range deletion after it.
@@ -144,7 +146,7 @@ pub enum RangeReply {
         /// Whether the page ends just before a locked key, which the next page will wait for.
         ends_at_lock: bool,
     },
-    /// Response to [`RangeOp::Check`]. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Response to [`RangeOp::CheckUnchanged`]. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     ChangeCheckResult {
         /// Whether the keys are known to be unchanged. False if a transaction may be writing one of them, or if the
         /// replica cannot determine it.

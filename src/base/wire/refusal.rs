@@ -39,7 +39,8 @@ pub enum RefusalCause {
     Invalid,
     /// The read panicked, as it would on every other store.
     Panicked,
-    /// The key cannot record another `Idempotency-Key` until some of those that it has recorded expire.
+    /// The written key already remembers the maximum number of `Idempotency-Key`s, and accepts no new one until some of
+    /// them expire.
     KeyIsBusy(Option<BusyKey>),
     /// A transaction held a lock on the key for as long as the request could wait.
     Locked,
@@ -64,7 +65,7 @@ pub struct StaleSequenceNumber {
 /// Details of a write that was rejected because the key temporarily cannot record its `Idempotency-Key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BusyKey {
-    /// The number of seconds to wait before the key can record the id.
+    /// The number of seconds until the key has room to record the write's `Idempotency-Key`.
     pub retry_after_seconds: u64,
 }
 

@@ -66,7 +66,8 @@ pub struct RestoreLoss {
 pub struct RestorePlan {
     /// The name of the restore, from the `restored` setting.
     pub name: String,
-    /// The member that continues as Prophet's only member, with its new id. See [`Self::first_id`].
+    /// The Prophet member that continues as the only member after the restore. It has a new id, because members with an
+    /// id below [`Self::first_id`] never vote again.
     pub survivor: MemberInfo,
     /// All stores, the shards in their data directories, the cluster version, the users and the settings. Each store is
     /// either marked as lost or removed, or listed with the run of its node (its incarnation) that waited for the

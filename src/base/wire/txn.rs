@@ -15,7 +15,7 @@ use super::{
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
 /// The number of steps that copy a whole value above which a program may produce far more bytes than its request
-/// contains. See [`TxnOp::may_amplify`].
+/// contains. See [`TxnOp::may_amplify_bytes`].
 const VALUE_COPIES_MAX: usize = 4;
 
 /// Identifies one attempt of a transaction, and the node that coordinates it.
@@ -178,8 +178,8 @@ impl TxnOp {
             TxnOp::ReadWithTime(_) => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::RunSteps(program) if !program.conditions.is_empty() => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::Decide(_, keys) if keys.len() > KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
-            // An id that includes the hash of its `Idempotency-Key` needs the newer version. `Decide` and `Settle` are
-            // not checked for that, since they only carry an id that the transaction has already used in `Lock`.
+            // A write id that includes the hash of its `Idempotency-Key` requires `SAFE_DEFAULTS`. The ids in `Decide`
+            // and `Settle` need no such check, since the transaction has already used the same id in `Lock`.
             TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. }) if id.has_idempotency_key_hash() => {
                 ClusterVersion::SAFE_DEFAULTS
             }
@@ -308,9 +308,11 @@ pub enum TxnReply {
     TxnNumberTooLow(u64),
     /// The transaction is committed.
     Decided {
-        /// The indexes of the keys that were written and unlocked along with the commit.
+        /// The range of indexes, in the request's key list, of the keys that the commit has already written and
+        /// unlocked.
         settled: Range<usize>,
-        /// Whether the primary lock remains until the other keys have been written and unlocked.
+        /// Whether the transaction's primary lock still exists. If so, it is kept until the remaining keys have been
+        /// written and unlocked.
         has_primary: bool,
     },
     /// The number of keys, from the start of the request, that were written and unlocked.
@@ -325,7 +327,7 @@ pub enum TxnReply {
     /// Whether the transaction has committed, or `None` if the leader no longer knows. The transaction cannot commit
     /// after this response.
     Outcome(Option<bool>),
-    /// An earlier request with the same id was already executed, as with [`TxnReply::Remembered`]. Contains whether
+    /// An earlier request with the same id was already executed, as with [`TxnReply::AlreadyExecuted`]. Contains whether
     /// its conditions held, and its stored results.
     AlreadyExecutedWithResults(bool, StoredTxnResults),
 }

@@ -198,7 +198,8 @@ fn is_valid_txn_op(op: &TxnOp) -> bool {
         TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) => is_plausible_number(owner.id.number),
         TxnOp::Commit(owner, program, locked) => {
             let keys = program.sorted_uses();
-            // The locked keys must form a prefix and a suffix of the program's sorted keys.
+            // In the program's sorted keys, those that are already locked must all be at the start or at the end. The
+            // keys that this command locks then form one contiguous run between them.
             let is_same = |((key, _), (locked, _)): &(&(&Bytes, _), &(Bytes, _))| *key == locked;
             let before = keys.iter().zip(locked).take_while(is_same).count();
             let after = keys[before..].iter().rev().zip(locked[before..].iter().rev()).take_while(is_same).count();

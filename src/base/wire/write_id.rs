@@ -25,7 +25,7 @@ pub struct WriteId {
     /// Whether the shard stores the transaction's results for retries. See [`Self::with_stored_results`].
     pub(crate) stores_txn_results: bool,
     /// Whether the id may be stored in an extra row when the written key's own row holds too many ids. See
-    /// [`Self::spilling`].
+    /// [`Self::with_overflow_allowed`].
     pub(crate) may_spill: bool,
     /// A hash of the `Idempotency-Key` alone. See [`Self::with_name`].
     pub(crate) idempotency_key_hash: Option<[u8; 8]>,
@@ -63,7 +63,8 @@ impl Sequence {
         Sequence { user: xxh3_64(user.as_bytes()), session, number }
     }
 
-    /// Returns this position without its user, as computed by a node that knows no users or requires no tokens.
+    /// Returns this session and sequence number with an anonymous user, as a node computes them if it knows no users or
+    /// requires no tokens.
     pub fn anonymous(self) -> Sequence {
         Sequence { user: xxh3_64(b""), ..self }
     }

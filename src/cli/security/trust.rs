@@ -109,8 +109,9 @@ impl CallerFilter for TrustedCallers {
     }
 
     fn is_container(&self, caller: IpAddr) -> bool {
-        // The network's first address is not a container: Docker assigns it to the host, as the gateway. It is not
-        // looked up in the routing table, which lists the gateway of only one of several networks.
+        // The first address of a container network is not a container: Docker assigns it to the host, as the network's
+        // gateway. The gateway is computed rather than read from the routing table, because that table lists only one
+        // gateway even if the container is on several networks.
         let first_host = |network: IpNet| network.hosts().find(|host| *host != network.network());
         self.container_network_of(caller).is_some_and(|network| first_host(network) != Some(caller))
     }

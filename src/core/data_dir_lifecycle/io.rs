@@ -59,7 +59,7 @@ pub struct UnquarantineFiles {
 /// specifies another event.
 #[derive(Debug)]
 pub enum Action {
-    /// Open the engines. Completes with [`Event::Opened`] or [`Event::OpenFailed`].
+    /// Open the engines. Completes with [`Event::EnginesOpened`] or [`Event::OpenFailed`].
     Open,
     /// Wait until the store is running.
     AwaitStore,
@@ -77,7 +77,7 @@ pub enum Action {
     },
     /// Poll all nodes for their health. Completes with [`Event::Surveyed`].
     SurveyCluster,
-    /// Have all stores read all their data. Completes with [`Event::Verified`].
+    /// Have all stores read all their data. Completes with [`Event::StoresVerified`].
     Verify,
     /// Write the corruption marker to `store.damaged`.
     SaveMarker(CorruptionMarker),
@@ -146,7 +146,7 @@ pub enum Event {
     /// [`Action::Recheck`] has reread the data files. Carries the fault that it found, or `None` if the files are
     /// healthy.
     Rechecked(Option<ReadFault>),
-    /// The health poll of all nodes ([`Action::Survey`]) has finished with this result.
+    /// The health poll of all nodes ([`Action::SurveyCluster`]) has finished with this result.
     Surveyed(ClusterSurvey),
     /// [`Action::Verify`] has finished. Carries the stores that read all their data and have no corruption left, or the
     /// reason why a store failed.
@@ -159,7 +159,8 @@ pub struct DataDirStatus {
     /// Whether `store.given-up` exists, which means that the data files are abandoned, and are to be quarantined at
     /// startup.
     pub is_abandoned: bool,
-    /// Whether `store.peers` exists, which means that the cluster is built to survive the loss of this node.
+    /// Whether the file `store.peers` exists. It lists the other nodes, and its presence means that the cluster is set
+    /// up to survive the loss of this node.
     pub has_peers: bool,
     /// Whether quarantined files (`damaged-N.*`) exist.
     pub has_quarantined_files: bool,

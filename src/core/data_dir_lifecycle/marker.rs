@@ -13,7 +13,7 @@ pub(super) const PERSISTENT_ERROR_COUNT: usize = 3;
 /// The maximum number of read errors that the corruption marker file keeps.
 const ERRORS_MAX: usize = 256;
 /// The factor by which the number of neighbouring replicas that stop applying entries
-/// ([`CorruptionMarker::witness_radius`]) grows with each additional corrupt shard.
+/// ([`CorruptionMarker::neighbour_witness_count`]) grows with each additional corrupt shard.
 const WITNESS_RADIUS_GROWTH: usize = 8;
 
 /// A read error that made the node exit or restart, stored as one line of the corruption marker file `store.damaged`.
@@ -106,9 +106,9 @@ impl CorruptionMarker {
         self.0.iter().filter_map(|fault| fault.shard)
     }
 
-    /// Returns how many of the store's replicas on each side of a corrupt shard, in key order, must also stop applying
-    /// entries. A page can hold the rows of many adjacent shards, and discovering them one by one would cost a restart
-    /// each.
+    /// Returns how many of the store's replicas on each side of a corrupt shard, in key order, must stop applying
+    /// entries along with that shard's replica. A corrupt page can hold the rows of many adjacent shards, and
+    /// discovering them one by one would cost a restart each.
     pub fn neighbour_witness_count(&self) -> usize {
         let proven = self.0.iter().filter(|line| line.fault == ReadFault::WrongBytes);
         let shards: BTreeSet<_> = proven.filter_map(|line| line.shard).collect();

@@ -144,7 +144,8 @@ pub enum AbandonCause {
 pub enum RedundancyCheckPhase {
     /// The node waits before the next attempt.
     WaitingToRetry,
-    /// A cheap first health poll of the cluster shows whether it is worth having all stores read all their data.
+    /// The node polls the health of the cluster. This cheap check comes first, so that the stores read all their data
+    /// in the next phase only if the cluster looks healthy enough.
     Surveying,
     /// All stores read all their data to check it for corruption.
     Verifying,
@@ -304,7 +305,8 @@ impl DataDirLifecycle {
         self.error_message = message;
         match fault {
             ReadFault::Unreadable => self.try_to_abandon_files(AbandonCause::Unreadable),
-            // The files are corrupt and will never open, so no quorum can depend on this node.
+            // Corrupt files will never open, so this node can never vote with them again. Abandoning them therefore
+            // cannot cost any shard its quorum.
             ReadFault::WrongBytes => self.abandon_files(),
         }
     }
@@ -376,7 +378,7 @@ impl DataDirLifecycle {
     }
 
     fn poll_suspect_files(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
-        // The engine's error is about to arrive as `Event::ReadFailed`.
+        // If an engine has failed, just wait: its error is about to arrive as `Event::ReadFailed`.
         if local.has_failed_engine {
             return Action::WaitPollInterval;
         }
@@ -384,13 +386,15 @@ impl DataDirLifecycle {
             return self.abandon_files_if_corrupt(now, failed_checks, local);
         }
         let marker = self.marker.as_ref().expect("a suspect data directory has a corruption marker");
-        // A recheck of the raw files cannot distinguish a zeroed block from one that was never written; only the engine
-        // can. It would miss this corruption, so treat the corruption as confirmed.
+        // If the engine has found a zeroed block, skip the recheck and treat the corruption as confirmed. The recheck
+        // reads the raw files, where a zeroed block looks like one that was never written, so it would miss this
+        // corruption.
         if marker.has_zeroed_block() {
             return self.on_rechecked(now, failed_checks, Some(ReadFault::WrongBytes), local);
         }
-        // A node that exits during a flush leaves free blocks without valid checksums, which are harmless. The recheck
-        // therefore counts checksum mismatches only if an engine has hit one too.
+        // A node that exits during a flush leaves free blocks without valid checksums, which are harmless. So when the
+        // files are reread, a checksum mismatch counts as corruption only if the corruption marker shows that a running
+        // engine has hit one too.
         Action::Recheck { counts_wrong_bytes: marker.proves_corruption() }
     }
 
@@ -403,7 +407,8 @@ impl DataDirLifecycle {
     ) -> Action {
         planted!(KeepCorruptionMarker, let fault = Some(ReadFault::WrongBytes));
         let failed_checks = match fault {
-            // An engine failed during the check, and its error is about to be added to the corruption marker file.
+            // Rereading the files found no error, but a storage engine failed in the meantime. Wait, because that error
+            // is about to be added to the corruption marker file.
             None if local.has_failed_engine => return Action::WaitPollInterval,
             None => {
                 log::warn!(
@@ -494,7 +499,7 @@ impl DataDirLifecycle {
                 if phase != RedundancyCheckPhase::Surveying {
                     self.verification_retry.postpone(now);
                 }
-                // Keep rechecking the files in the meantime, because a read error may still clear.
+                // While the files are kept, continue to recheck them, because the read error may still go away.
                 self.state = DataDirState::Suspect { failed_checks: PERSISTENT_ERROR_COUNT };
             }
             AbandonCause::EngineFailed { attempts_left } => {

@@ -1,4 +1,4 @@
-//! A node's evidence about the other copies of its data.
+//! A survey of the cluster, from which a node decides whether other nodes have enough healthy copies of its data.
 
 use std::collections::BTreeSet;
 
@@ -68,6 +68,7 @@ impl ClusterSurvey {
             return Err(Rejection(format!("{} also has corrupt data, and must be repaired first", other.store)));
         }
         // A store with a corrupt file cannot verify its rows, and each shard needs at least one verified replica.
+        // Counting this store, three such stores could hold all replicas of a shard.
         if self.other_disks.iter().filter(|other| other.corrupt_file.is_some()).count() + 1 >= REDUNDANT_VOTERS_MIN {
             return Err("two other stores have corrupt files too".into());
         }
@@ -76,8 +77,9 @@ impl ClusterSurvey {
 
     /// Returns whether the cluster no longer needs this node's quarantined files.
     pub(super) fn are_quarantined_files_unneeded(&self, is_short_of_space: bool) -> bool {
-        // The quarantined files may occupy the space that the new replicas need, which would keep the cluster from ever
-        // becoming healthy.
+        // Do not wait for a healthy cluster if this node is short of space and the cluster can do without it. The
+        // quarantined files may occupy the space that the node's new replicas need, so the cluster might never become
+        // healthy.
         let needs_space = is_short_of_space && self.can_spare_node().is_ok();
         self.incomplete_reason.is_none() && self.serves_all_keys && (self.is_healthy || needs_space)
     }

@@ -53,7 +53,7 @@ pub struct Batch {
     /// command's value in that entry.
     command_end_in_entry: Option<EntryPosition>,
     /// For a command that is applied in several parts: the number of bytes of the command that follow the current part.
-    /// See [`Batch::set_source_part`].
+    /// See [`Batch::set_source_command_part`].
     command_bytes_after_part: u32,
     /// For each long row, the position in its raft entry at which the command that wrote it ends. The commit uses these
     /// hints to find the value in that entry, so that the WAL stores it only once.
@@ -201,7 +201,7 @@ impl Batch {
 
     /// Writes a row of [`Table::Data`] in which only the header has changed: its last `value_bytes` bytes must equal
     /// those of the current row. A long value is not rewritten, but reads cost more until the row next changes, for
-    /// example through [`Self::put_or_restore`].
+    /// example through [`Self::put_or_revert_header`].
     pub fn put_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         if value_bytes < headers::SEPARATE_HEADER_VALUE_BYTES_MIN.get() || !self.view.has_current_format() {
             self.record_change(Table::Data, Key::new(key), Some(row));

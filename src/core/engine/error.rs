@@ -57,12 +57,12 @@ pub struct FailedRead {
 pub struct CacheMiss {
     /// The table that was being read.
     pub table: Table,
-    /// The key that was being read. If a scan missed a B-tree page, this is the start of the range that remains to be
-    /// scanned.
+    /// The key that was being read. If a scan needed a B-tree page that is not cached, this is the start of the range
+    /// that remains to be scanned.
     pub key: Vec<u8>,
     /// True if the miss was in the value log, false if it was on a B-tree page.
     pub is_in_value_log: bool,
-    /// The end of the range that remains to be scanned, if a scan missed a B-tree page.
+    /// If the cache miss was on a B-tree page during a scan, the end of the key range that the scan has yet to read.
     pub scan_end: Option<Vec<u8>>,
 }
 

@@ -52,7 +52,7 @@ struct GapReport(KeyRange, Weak<FlushedTables>);
 pub(super) struct Gaps {
     /// The ranges that contain only deleted keys, sorted by key. They do not overlap, and none is unbounded.
     known: Arc<Vec<Arc<Gap>>>,
-    /// The number of reported ranges that have been merged into `known` so far.
+    /// The number of ranges of deleted keys that scans have reported, and that have been merged into `known` so far.
     merged_report_count: u64,
     /// Ranges of deleted keys that scans have reported, and that are not yet merged into `known`. All clones share this
     /// list.
@@ -185,8 +185,8 @@ pub(crate) struct GapFinder<'a> {
     order: Order,
     /// The scan position just past the last row that had a value or a lock, or the position at which the scan began.
     scan_position: Vec<u8>,
-    /// The first key of the current stretch of hollow rows (tombstones of deleted keys). `last_hollow_key` is the
-    /// latest key of the stretch, and `hollow_rows` is its length.
+    /// The first key of the current stretch of hollow rows (tombstones of deleted keys). `last_tombstone_key` is the
+    /// latest key of the stretch, and `tombstone_rows` is its length.
     first_tombstone_key: Vec<u8>,
     last_tombstone_key: Vec<u8>,
     tombstone_rows: usize,

@@ -21,8 +21,9 @@ use crate::threshold::{Threshold, threshold};
 /// Minimum value size for which a changed header is stored separately. Rewriting a shorter value costs less than a
 /// second row.
 pub(super) const SEPARATE_HEADER_VALUE_BYTES_MIN: Threshold<usize> = threshold!("head-value-bytes", 128);
-/// Minimum value size for which a long-lived header, such as a new TTL, is stored separately. A flush writes headers
-/// straight to the B-tree instead of deferring them in a sorted run, so each may dirty its own page.
+/// The minimum value size at which a long-lived change to a row's header, such as a new TTL, is stored separately from
+/// the value. It is high because a separate header is costly to flush: it goes straight to the B-tree instead of
+/// waiting in a sorted run, and so may dirty a page of its own.
 pub(crate) const LONG_LIVED_VALUE_BYTES_MIN: Threshold<usize> = threshold!("lasting-head-value-bytes", 2048);
 
 /// Flag set in the encoded value length if a hash follows it.
@@ -53,8 +54,9 @@ impl HeaderUpdate<'_> {
         Some(HeaderUpdate { value_bytes, hash: Some(u64::from_le_bytes(*hash)), header })
     }
 
-    /// Returns the summary of the combined row, with zeros in place of the first bytes of the value. Returns `None` for
-    /// a header written before format 15, which has no hash.
+    /// Returns the summary of the row that results from joining this header with the stored value. The value is not
+    /// read, so any of its bytes in the summary's prefix are zeros. Returns `None` for a header written before format
+    /// 15, which has no hash.
     pub fn summary(&self) -> Option<ValueSummary> {
         let prefix = std::array::from_fn(|at| self.header.get(at).copied().unwrap_or(0));
         Some(ValueSummary { prefix, bytes: self.header.len() + self.value_bytes, hash: self.hash? })

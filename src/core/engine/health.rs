@@ -73,7 +73,7 @@ pub const CORRUPT_VALUES_MAX: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub struct CorruptValueList {
     values: Mutex<BTreeMap<u64, (Bytes, ValuePointer)>>,
-    /// Set when a value is added to the list, and cleared when the node polls for new corruption.
+    /// Set when a corrupt value is added to `values`, and cleared when the node polls for new corruption.
     pub has_new_entries: AtomicBool,
 }
 

@@ -28,7 +28,7 @@ impl Key {
         Key { bytes: SortKey::new(bytes), is_new_row: false }
     }
 
-    /// Creates a key with the given `is_new` flag, which states that the row does not exist yet.
+    /// Creates a key with the given `is_new_row` flag, which states that the row does not exist yet.
     pub fn with_new_flag(bytes: &[u8], is_new: bool) -> Key {
         Key { bytes: SortKey::new(bytes), is_new_row: is_new }
     }

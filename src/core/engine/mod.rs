@@ -69,7 +69,7 @@ pub use view::{View, rows_scanned};
 use self::tree::files::CACHE_BYTES;
 
 /// The format version of a store's file, which has the *full* layout: a value log, a table of row headers, and an index
-/// of the rows with locks and TTLs. The engine also opens the formats between [`PLAIN_FORMAT`] and this one, which lack
+/// of the rows with locks and TTLs. The engine also opens the formats between [`REDB_ONLY_FORMAT_VERSION`] and this one, which lack
 /// some of these parts until [`Engine::upgrade_format`] adds them.
 pub const FORMAT_VERSION: u64 = 15;
 
@@ -103,8 +103,8 @@ pub struct EngineOptions {
     /// budget reduces write amplification.
     pub sorted_run_bytes_max: usize,
     /// Whether opening the engine immediately writes the batches in the WAL to redb, however long that takes. To limit
-    /// the disk space needed, that checkpoint writes at most `segment_rows` rows to the B-tree, unless the batches have
-    /// more rows that cannot be deferred in a sorted run.
+    /// the disk space that this needs, at most `segment_rows` rows go into the B-tree, and the rest go into a sorted
+    /// run, to be merged later. That limit is exceeded only by rows that cannot be kept in a sorted run.
     pub checkpoint_on_open: bool,
 }
 

@@ -116,7 +116,7 @@ impl Prefetcher {
         self.prefetch_values(&pointers)
     }
 
-    /// Prefetches the pages that [`View::flagged_keys`](super::View::flagged_keys) reads to find the rows with a lock
+    /// Prefetches the pages that [`View::keys_with_metadata`](super::View::keys_with_metadata) reads to find the rows with a lock
     /// or a TTL in this range, and the headers of those rows.
     pub fn prefetch_lock_and_ttl_rows(&self, (start, end): (&[u8], &[u8]), rows_max: usize) -> Result<(), EngineError> {
         if !end.is_empty() && start >= end {

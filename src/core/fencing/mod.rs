@@ -191,8 +191,8 @@ impl HandshakeState {
     fn record_objection(&mut self, fence_reason: FenceReason) {
         if !self.has_peer_objected() {
             self.verdict = HandshakeVerdict::Rejects(fence_reason);
-            // Reset the rate limit, so that the peer must prove its own data directory immediately. Its rejection
-            // counts only after that proof.
+            // The peer's objection to this node counts only once the peer has proved that its own data directory is not
+            // a stale copy. Reset the handshake rate limit, so that it is asked for that proof immediately.
             self.last_handshake_at = None;
         }
     }

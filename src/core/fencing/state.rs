@@ -30,8 +30,8 @@ impl FenceReason {
     pub fn from_saved(versions: &SavedVersions, last_run: Incarnation) -> Option<FenceReason> {
         Some(match versions.refusal? {
             SavedRefusal::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
-            // Release 0.1.5 did not record which run learned of the removal. It must be the last run, since a node
-            // never starts again on a fenced data directory.
+            // Release 0.1.5 did not record in which run the node learned that its store was removed. It must have been
+            // the last run, since a node that has learned this never starts on the same data directory again.
             SavedRefusal::StoreRemoved(notified) => FenceReason::RemovedOrDeclaredLost(notified.unwrap_or(last_run)),
         })
     }
@@ -73,8 +73,9 @@ impl FencingState {
     pub fn trusts(&self, caller: &Caller, proven: Option<DataDirVersion>) -> bool {
         match self.version(caller.node) {
             None => self.last_versions.len() < DATA_DIRS_MAX,
-            // The proven version must equal the remembered one. A late message from the peer's previous run may have
-            // advanced the remembered version since the challenge, and the proof does not cover that.
+            // A caller that has restarted is trusted only if the data directory version that it proved in the handshake
+            // equals the remembered one. A late message from its previous run may have advanced the remembered version
+            // since this node sent its challenge, and the proof does not cover that newer version.
             Some(last) => last.incarnation == caller.incarnation || proven == Some(last),
         }
     }
@@ -92,7 +93,7 @@ impl FencingState {
     /// Records the current version of the caller's data directory. The caller must have completed the handshake, and be
     /// [trusted](Self::trusts).
     pub fn remember(&mut self, caller: &Caller) {
-        // Do not add callers without a store, because their number is unbounded.
+        // Do not add an entry for a node that has no store id, because there is no limit on the number of such nodes.
         let is_kept = !caller.store.is_none() || self.last_versions.contains_key(&caller.node);
         if !self.record_durable_batches(caller) && is_kept {
             let version = DataDirVersion { incarnation: caller.incarnation, batch: caller.durable_batches };

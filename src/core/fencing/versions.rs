@@ -10,8 +10,8 @@ const VERSIONS_MAX: usize = 4096;
 /// `remembered`, which a peer has seen.
 pub fn contains_version(versions: &[DataDirVersion], remembered: DataDirVersion) -> bool {
     planted!(AdmitStaleDataDir, return true);
-    // A version that was evicted from the history fails the check too. Otherwise a stale copy would pass after enough
-    // restarts.
+    // If the remembered version is no longer in `versions` because it was evicted, return false. Otherwise a stale copy
+    // of the data directory would pass this check after enough restarts.
     let position = versions.iter().position(|version| version.incarnation == remembered.incarnation);
     position.is_some_and(|index| versions.get(index + 1).is_none_or(|next| remembered.batch <= next.batch))
 }
@@ -26,8 +26,8 @@ pub fn append_version(versions: &mut Vec<DataDirVersion>, version: DataDirVersio
     }
     let batches = |index: &usize| versions[index + 1].batch.saturating_sub(versions[*index].batch);
     let shortest = (0..VERSIONS_MAX / 2).min_by_key(batches).expect("a full history is not empty");
-    // Remove the evicted run, but let its successor inherit its starting batch number, because that number also marks
-    // where the preceding run ended.
+    // Evict the run at index `shortest` by merging it with the next run. The merged entry keeps the evicted run's
+    // starting batch number, because that number also marks where the preceding run ended.
     versions[shortest].incarnation = versions.remove(shortest + 1).incarnation;
 }
 

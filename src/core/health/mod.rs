@@ -270,7 +270,7 @@ impl ObservedCluster {
         // Without Prophet, it may just be a new store that this node does not know yet.
         let is_declared_lost =
             |store| !matches!(self.leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store);
-        // Check `new_data_dirs` too: without Prophet, a node with a new data directory cannot register as a store, so
+        // Check `stores_with_new_data_dir` too: without Prophet, a node with a new data directory cannot register as a store, so
         // `successor` would not find it.
         let has_new_data_dir = |store: &StoreId| self.successor(*store).is_some() || new_data_dirs.contains(store);
         let procedure = self.disaster_procedure();

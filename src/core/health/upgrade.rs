@@ -9,8 +9,8 @@ impl ObservedCluster {
     /// Reports the nodes that run an older build than the others.
     pub(super) fn mixed_builds_problem(&self) -> Option<Problem> {
         let newest = self.stores.values().map(|store| store.info.newest_supported_version()).max()?;
-        // A node that became unresponsive right after its upgrade has not persisted the new version, so it also blocks
-        // the upgrade.
+        // A store is behind if it runs an older build. It is also behind if it became unresponsive right after its
+        // upgrade, before it persisted the new cluster version, because it then blocks the upgrade too.
         let is_behind = |store: &&ObservedStore| {
             // A store first reports its data directory's cluster version in a heartbeat, not at registration. Only a
             // heartbeat carries the disk capacity, so a nonzero capacity shows that the version is known.

@@ -6,7 +6,7 @@
 //!   its first byte ([`is_format6`]), and applies it as if the migration had run after that entry
 //!   (`Machine::apply_format6`);
 //! - format 6 kept the cluster settings in each node's configuration file. Each Prophet member starts with the settings
-//!   from its own file, and the row [`LOCAL_SETTINGS_MARKER`] makes the first leader replicate its settings to the
+//!   from its own file, and the row [`UNSYNCED_SETTINGS_KEY_PREFIX`] makes the first leader replicate its settings to the
 //!   others.
 //!
 //! postcard encodes a struct as its fields in order, so tuples stand in for the types of higher modules here. The
@@ -288,7 +288,8 @@ impl<'a> Converter<'a> {
                 Some(b'm') => encode(&decode::<MemberInfo>(old)?),
                 _ => encode(&decode::<Shard>(old)?),
             },
-            // An empty row means an unknown range. It fails to decode, and is therefore copied unchanged.
+            // An empty row in this table means that the garbage's key range is unknown. Such a row fails to decode
+            // here, and rows that fail to decode are copied unchanged.
             (Table::Garbage, _) => encode(&decode::<KeyRange>(old)?),
             (Table::Group, _) => self.convert_group(decode(old)?)?,
             (Table::Install, _) => self.convert_installation(decode(old)?)?,

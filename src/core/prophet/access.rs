@@ -89,10 +89,12 @@ impl Prophet {
     /// Removes a user. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn remove_user(&mut self, ticket: Ticket, name: String) -> Option<ProphetReply> {
         let users = self.meta()?.users();
-        // Refuse to remove the last user, which would make all keys public. The temporary user of a restore is exempt:
-        // nobody has its token, so a restore that fails early must be able to remove it. If a first administrator is
-        // configured, there is no exemption. The restore then needs no temporary user, and with an empty user list
-        // Prophet would recreate that administrator with its original token, undoing any rotation.
+        // Refuse to remove the last user, because a cluster without users lets every client access all keys.
+        //
+        // The exception is the temporary user that a restore creates. Nobody has its token, so a restore that fails
+        // early must be able to remove it. The exception does not apply if a first administrator is configured: the
+        // restore then needs no temporary user, and an empty user list would make Prophet recreate that administrator
+        // with its original token, undoing any token rotation.
         if name != User::RESTORE_ADMIN || self.config.first_admin.is_some() {
             let pending = self.pending_user_changes();
             if !self.group.has_applied_own_term() || pending > 0 && users.len() <= pending + 1 {

@@ -36,7 +36,7 @@ pub(super) struct Traffic {
 #[derive(Clone, Debug)]
 pub(super) struct SplitCandidate {
     pub key: Bytes,
-    /// The shard's epoch version when the key was chosen.
+    /// The shard's epoch version when `key` was chosen as the split key.
     pub epoch_version: u64,
     pub chosen_at: Instant,
     /// Consecutive rounds of load-based scheduling in which the shard exceeded `split-load`, including the round that

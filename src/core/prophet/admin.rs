@@ -304,7 +304,8 @@ impl Prophet {
         self.check_store_removal(store)
     }
 
-    /// Returns a reason to retry later if this leader is new and still waiting for the store's first heartbeat.
+    /// Returns the reason why a request to declare `store` lost must be retried later, if any: this Prophet leader is
+    /// new, and is still waiting for the store's first heartbeat.
     fn reason_to_delay_give_up(&self, store: StoreId) -> Option<String> {
         let is_new = !self.leader.view().stores.contains_key(&store) && self.may_be_running(store);
         is_new.then(|| format!("Prophet's leader is new and waits for a heartbeat of {}", self.store_name(store)))

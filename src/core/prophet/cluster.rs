@@ -216,9 +216,9 @@ impl Cluster<'_> {
         (total.bytes as f64 / total.replicas.max(1) as f64).max(1.0)
     }
 
-    /// Returns the labels that define failure domains for replica placement. If `location-labels` is unset, this is the
-    /// zone label, provided that all Up stores have it. `location_counts` has more than one element exactly if a label
-    /// applies.
+    /// Returns the labels that define failure domains for replica placement: those in `location-labels` or, if that is
+    /// unset, the zone label, provided that all Up stores have it. Whether any label applies is derived from
+    /// `location_counts`, which has more than one element only in that case.
     pub fn location_labels(&self) -> &[String] {
         self.settings.placement_labels(self.location_counts.len() > 1)
     }
@@ -232,7 +232,7 @@ impl Cluster<'_> {
     }
 
     /// Whether some Up store might be in a failure domain that is further from `others` than the given
-    /// [`isolation`](Self::isolation).
+    /// [`isolation`](Self::isolation_level).
     ///
     /// For example, a replica that shares a zone with one of `others` can only be improved if the cluster has more
     /// zones than `others` occupy. This runs for every shard heartbeat, so it compares such counts instead of examining

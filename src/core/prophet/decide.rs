@@ -56,7 +56,8 @@ impl Prophet {
         let is_expected = |store: &&StoreInfo| !store.state.is_gone() && store.state != StoreState::Down;
         let stores = || meta.stores().values().filter(is_expected).count();
         let most = |reported: usize, all: usize| reported as f64 >= all as f64 * WARMUP_HEARTBEAT_FRACTION;
-        // This runs for every shard heartbeat, so count the stores only if the cheaper checks do not decide.
+        // Count the stores last, because that iterates over all of them, and this function runs for every shard
+        // heartbeat.
         self.now.since(self.leader.view().leader_since) > self.warmup_timeout()
             || most(self.leader.view().shards.len(), meta.shards().len())
                 && most(self.leader.view().stores.len(), stores())
@@ -71,7 +72,8 @@ impl Prophet {
         let goal = admin_operator.and_then(|operator| operator.steps.last().copied());
         if let Some(outcome) = view.operators.observe(heartbeat, self.now) {
             self.log_decision(DecisionKind::OperatorEnd, format!("{shard}: operator {}", outcome.text()));
-            // The checkers recreate Prophet's own operators, but an admin command must be retried explicitly.
+            // Replan an administrator's command whose operator was overtaken by another change to the shard. Prophet's
+            // own operators need no such step, because its checkers create them again.
             if outcome == OperatorOutcome::Overtaken
                 && let Some(goal) = goal
             {

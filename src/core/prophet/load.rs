@@ -31,7 +31,7 @@ const SPLIT_HALF_LOAD_FRACTION_MIN: f64 = 0.25;
 const TARGET_LOAD_RATIO_MAX: f64 = 0.8;
 
 /// Returns the key that divides the requests most evenly, or `None` if one side would get less than
-/// `SPLIT_FRACTION_MIN` of `rate`.
+/// `SPLIT_HALF_LOAD_FRACTION_MIN` of `rate`.
 fn median_split_key(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
     let smaller_halves = keys.iter().scan(0.0, |before: &mut f64, (key, key_rate)| {
         let smaller = before.min(rate - *before);
@@ -116,7 +116,8 @@ impl Prophet {
                 && let Some(fraction) = traffic.smaller_side_fraction(shard, &candidate)
             {
                 if fraction < SPLIT_HALF_LOAD_FRACTION_MIN {
-                    // The load has shifted, so drop the candidate. The next round chooses a new split key.
+                    // The candidate split key no longer divides the load evenly enough, so drop it. The next round
+                    // chooses a new one.
                     continue;
                 }
                 traffic.pending_splits.push(SplitOrMergeCommand {

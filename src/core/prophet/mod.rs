@@ -222,7 +222,8 @@ impl Prophet {
     fn step_raft(&mut self, cluster: ClusterId, from: Option<Box<MemberInfo>>, message: RaftMessage) {
         let sender = message.from.replica;
         if let Some(meta) = self.meta() {
-            // The node may have accepted the message before it knew its own cluster id, so check the id here.
+            // Drop a message from another cluster. The transport checks this too, but may have accepted the message
+            // before this node knew its own cluster id.
             if !cluster.is_none() && cluster != meta.cluster() {
                 return;
             }
@@ -431,8 +432,9 @@ impl Prophet {
             }
             PendingRequest::Register(ticket) => {
                 if let Some(leader) = self.leader.try_get_mut() {
-                    // The registration consumed ids greater than this leader's reserved ones, so discard those. Ids
-                    // must keep increasing, because stores recognise a stale replica by its id.
+                    // The registration has allocated ids above the block of ids that this leader has reserved, so
+                    // discard the rest of that block. Ids must keep increasing, because stores recognise a stale
+                    // replica by its id.
                     leader.discard_ids();
                     self.refill_ids();
                     if let Outcome::Applied(Reply::Store(store)) = outcome {

@@ -84,9 +84,9 @@ impl Prophet {
         queries.iter().filter_map(removal_for).collect()
     }
 
-    /// Whether a replica that is no longer a member may be destroyed. That depends on whether live shards serve its
-    /// keys. Uses the replica's key range from the store's `report`, or else `known`, which that range is known to
-    /// include.
+    /// Whether a replica that is no longer a member of its shard may be destroyed, which depends on whether live shards
+    /// serve its keys. The replica's key range is taken from its store's `report`. If the report does not list it,
+    /// `known` is used instead, a range that the replica is known to hold.
     fn may_destroy(&self, replica: ReplicaId, report: Option<&ReportedStore>, known: &KeyRange) -> bool {
         let reported = report.and_then(|report| report.leaderless.iter().find(|own| own.replica == replica));
         // When a store destroys a replica, it keeps the rows that no shard serves, but discards the unapplied log

@@ -278,7 +278,7 @@ impl Prophet {
         let id = info.id;
         let build = info.build;
         self.detect_leaderless_merges(&heartbeat.leaderless);
-        // `served_keys` uses the store's previous heartbeat, so call it before recording the new one.
+        // `deletable_orphaned_ranges` uses the store's previous heartbeat, so call it before recording the new one.
         let served = if orphaned_ranges.is_empty() { Vec::new() } else { self.deletable_orphaned_ranges(id) };
         if self.leader.view_mut().record_store_heartbeat(self.now, heartbeat) {
             // The store's quarantined replicas have changed. Check all shards immediately, so that those replicas are

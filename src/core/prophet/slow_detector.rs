@@ -25,8 +25,9 @@ const PROBATION: Duration = Duration::from_secs(30);
 const PROBATION_DOUBLINGS_MAX: u32 = 6;
 /// After a store has not been slow for this long, its earlier slow periods no longer lengthen its [`PROBATION`].
 const RELAPSE_RESET_AFTER: Duration = Duration::from_secs(3600);
-/// Round-trip times up to this value do not make a store slow when `prefer-leaders` applies. An administrator who sets
-/// that preference is assumed to know about such distances.
+/// When the `prefer-leaders` setting decides where leaders are placed, round-trip times up to this value do not mark a
+/// store as slow. An administrator who sets that preference is assumed to accept the network latency that comes with
+/// it.
 const PREFERRED_ROUND_TRIP_MAX: Duration = Duration::from_millis(150);
 /// Fewer than half of the stores may be marked slow. At that limit, a further store replaces a marked one only if its
 /// latency is this many times higher. Prevents flapping between stores with similar latencies.
@@ -147,8 +148,8 @@ impl SlowStoreDetector {
                 changes.push((store, None));
             }
         }
-        // The latency that leaders on the store would suffer now. Zero for an avoided store, which leads nothing
-        // whether or not it is marked slow.
+        // The latency that leaders on the store would suffer now. It is zero for a store that is listed in
+        // `avoid-leaders`, because such a store leads no shard whether or not it is marked slow.
         let leader_latency = |store: &StoreId| match found.get(store) {
             Some((_, (delay, _))) if !is_avoided(*store) => *delay,
             _ => Duration::ZERO,
@@ -166,8 +167,9 @@ impl SlowStoreDetector {
             else {
                 return changes;
             };
-            // The mildest store loses its slow mark to the worst one. If it is still over the latency limit, keep it as
-            // a suspect, so that balancing moves no leaders to it.
+            // The least slow of the marked stores (`mildest`) loses its slow mark to the slowest unmarked one
+            // (`worst`). If `mildest` is still over the latency limit, keep it as a suspect, so that balancing moves no
+            // leaders to it.
             if found.contains_key(&mildest) {
                 self.suspects.entry(mildest).and_modify(|suspect| suspect.slow_since = None);
             } else {
@@ -264,8 +266,8 @@ mod tests {
         let distant = (Neutral, 1, 30);
         let slow_disk = (Neutral, 200, 1);
         let avoided = (Avoided, 900, 1);
-        // In each case the third store is marked slow first. It then stays distant, stays slow but avoided, or
-        // recovers.
+        // In each case the third store is marked slow first, and then the first store becomes slower. Meanwhile the
+        // third store keeps its high network latency, stays slow while leaders avoid it anyway, or recovers.
         let cases = [(distant, distant, slow_disk), (avoided, avoided, distant), (slow_disk, FAST, slow_disk)];
         for (before, after, slower) in cases {
             let detector = &mut SlowStoreDetector::default();

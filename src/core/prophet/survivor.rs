@@ -18,7 +18,8 @@ use crate::{
     wire::{ClusterKnowledge, MemberInfo, ProphetReply, ProphetRequest, RestorePlan, RestoreReport, StoreInfo},
 };
 
-/// Approximate time that a store spends trying unresponsive members before its heartbeat reaches this one.
+/// Approximately how long a store's heartbeat is delayed when the store tries the lost Prophet members first, before it
+/// reaches the surviving one.
 const HEARTBEAT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The progress of a member that is forming a new single-member group.
@@ -68,7 +69,8 @@ impl Prophet {
         }
     }
 
-    /// Returns the time within which every running store sends a heartbeat to a member that knows no leader.
+    /// Returns the time that every running store needs to contact this member while Prophet has no leader. A store that
+    /// is searching for a leader sends it at least one heartbeat within this time.
     fn store_discovery_time(&self) -> Duration {
         self.store_heartbeat_interval() * 2 + HEARTBEAT_RETRY_DELAY
     }
@@ -171,7 +173,8 @@ impl Prophet {
         Ok(())
     }
 
-    /// Writes the new single-member group once the whole log is applied.
+    /// While this member rebuilds Prophet's group with itself as the only member, writes that new group to `batch`.
+    /// Does nothing until the old group's log is fully applied.
     pub(super) fn write_single_member_group(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(survivor) = self.sole_member_recovery.take_if(|_| self.group.has_applied_all()) else { return Ok(()) };
         let Some(mut machine) = self.meta().cloned() else { return Ok(()) };

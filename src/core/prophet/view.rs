@@ -40,7 +40,7 @@ pub struct ReportedStore {
     /// When the store last made progress in receiving replicas: the time of its latest heartbeat at which no replica
     /// was incoming, or after which an incoming replica became a voter.
     pub(super) last_progress_at: Instant,
-    /// Space of removed replicas that the store has not reported as free yet.
+    /// The disk space that replicas removed from the store will free, and that its heartbeats do not show as free yet.
     pub(super) reclaimable: ReclaimableSpace,
     /// The decrease in free bytes since the previous heartbeat.
     pub(super) disk_usage_growth_bytes: u64,
@@ -56,13 +56,14 @@ pub struct ReportedStore {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReclaimableSpace {
     pub bytes: u64,
-    /// When to stop expecting the space. A deadline is needed because new writes may use the space before any heartbeat
-    /// shows it as free.
+    /// The time after which Prophet no longer expects the store to free `bytes`. A deadline is needed because new
+    /// writes may use the freed space before any heartbeat shows it as free.
     until: Instant,
 }
 
 impl ReportedStore {
-    /// Returns the space that remains to be freed, given that a new heartbeat reports `available` bytes.
+    /// Returns the disk space that the store is still expected to free. Any growth of its free space, which a new
+    /// heartbeat reports as `available` bytes, counts as already freed.
     fn still_reclaimable(&self, available: u64, now: Instant) -> ReclaimableSpace {
         let freed = available.saturating_sub(self.info.available);
         let bytes = if now < self.reclaimable.until { self.reclaimable.bytes.saturating_sub(freed) } else { 0 };
@@ -192,8 +193,9 @@ impl ClusterView {
         is_listed(peer.replica) || is_listed(ReplicaId::NONE)
     }
 
-    /// Whether the store has reported `peer` as quarantined by its exact replica id. Unlike [`Self::is_quarantined`],
-    /// ignores reports with an unreadable id.
+    /// Whether the store has reported the replica id of `peer` as quarantined. A store that cannot read the id of a
+    /// quarantined replica reports it without an id. [`Self::is_quarantined`] counts such a report, but this method
+    /// does not.
     pub fn is_quarantined_by_id(&self, shard: ShardId, peer: &Peer) -> bool {
         let report = self.stores.get(&peer.store);
         report.is_some_and(|report| report.quarantined.binary_search(&(shard, peer.replica)).is_ok())
@@ -346,8 +348,8 @@ fn record_voter_moves(stores: &mut BTreeMap<StoreId, ReportedStore>, before: &Sh
     }
     for removed in before.voters().filter(|peer| after.peer(peer.replica).is_none()) {
         if let Some(report) = stores.get_mut(&removed.store) {
-            // Add one heartbeat interval to the deadline, since the replica may have been removed that long after the
-            // store's last heartbeat.
+            // Expect the removed replica's disk space to be reclaimed within `SPACE_RECLAIM_TIME`. Add one heartbeat
+            // interval, since the replica may have been removed that long after the store's last heartbeat.
             let until = report.received_at + report.info.heartbeat_interval().saturating_add(SPACE_RECLAIM_TIME);
             report.reclaimable =
                 ReclaimableSpace { bytes: report.reclaimable.bytes.saturating_add(heartbeat.size), until };

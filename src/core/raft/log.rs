@@ -7,7 +7,7 @@
 //! - entries are contiguous from `truncated + 1`, and `unapplied_entries` holds a suffix of them;
 //! - memory and batch change together: the rows of overwritten or truncated entries are removed in the batch that
 //!   replaces them;
-//! - `start_offset` and the end offsets in `entry_metas` ascend by the size of each entry.
+//! - `start_byte_offset` and the end offsets in `entry_metas` ascend by the size of each entry.
 
 use std::{cell::RefCell, collections::VecDeque};
 
@@ -76,7 +76,8 @@ pub(super) struct FetchRequest {
 
 impl FetchRequest {
     fn is_duplicate_of(&self, other: &FetchRequest) -> bool {
-        // The context identifies the follower, but raft-rs exposes it only through `Debug`.
+        // The context of a log fetch identifies the follower that needs the entries. raft-rs exposes its contents only
+        // through `Debug`, so compare that output.
         self.from == other.from && format!("{:?}", self.context) == format!("{:?}", other.context)
     }
 }
@@ -456,8 +457,8 @@ impl Storage for Log {
         Ok(self.last())
     }
 
-    /// Returns an empty placeholder snapshot. The next ready cycle fills in the message from its view, which is at
-    /// least as recent.
+    /// Returns a placeholder snapshot without data, which raft-rs puts into a snapshot message. The next ready cycle
+    /// replaces it with a real snapshot from its engine view, which is at least as recent as the placeholder.
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let metadata = SnapshotMetadata {
             index: self.truncated,

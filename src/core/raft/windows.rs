@@ -43,7 +43,8 @@ impl SendWindows {
         self.0.entry(store).or_default().acknowledged_bytes += bytes;
     }
 
-    /// Records the progress of one follower on `store` for this tick, and returns its share of the window in bytes.
+    /// Records the bytes that one follower on `store` has acknowledged in this tick, and whether it lags. Returns that
+    /// follower's share, in bytes, of the send window that all followers on `store` divide among themselves.
     pub(super) fn share(&mut self, store: StoreId, acknowledged: u64, is_behind: bool) -> u64 {
         let window = self.window_for(store);
         let link = self.0.entry(store).or_default();

@@ -18,9 +18,10 @@ use crate::{
 pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
     let is_legal = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head(key);
     for key in WriteId::keys_separated_by(wanted).filter(|key| range.contains(key)) {
-        // A key may later get buckets (rows just after it that store its write ids). Until it has some, avoid only a
-        // boundary of the form key plus zero bytes, which scans return as a resume position. Avoiding the whole range
-        // of possible buckets could make a shard unsplittable, since clients may store any number of keys there.
+        // A boundary should not separate a key from its buckets, the rows just after it that store its write ids. If
+        // the key has no buckets yet, it may still get some. In that case, only move a boundary that consists of the
+        // key plus zero bytes, which is what scans return as a resume position. Avoiding every position where a bucket
+        // could appear might make a shard unsplittable, since clients may store any number of keys there.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
         let needs_buckets = |header: RowHeader| is_position || header.row.writes.has_overflow_buckets();
         if WriteId::is_bucket(wanted) || RowHeader::read(view, key)?.is_some_and(needs_buckets) {

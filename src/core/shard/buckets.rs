@@ -26,8 +26,9 @@ use crate::{
 /// The limit is small because every write to the key rewrites the ids in its row.
 const INLINE_WRITE_IDS_MAX: Threshold<usize> = threshold!("row-write-ids", 16);
 
-/// The retry delay in milliseconds for a write from a node that has not learned of cluster version 18. Its write id
-/// lacks the idempotency key, which is needed to find an earlier attempt in the key's overflow rows.
+/// The retry delay in milliseconds for a write from a node that has not learned of cluster version 18. Such a node's
+/// write id lacks the idempotency key, without which the shard cannot search the written key's buckets (overflow rows
+/// for write ids) for an earlier attempt.
 const LEGACY_WRITE_ID_RETRY_MILLIS: u64 = 1000;
 
 /// A decoded bucket: an internal overflow row that holds write ids which do not fit into the row of a frequently
@@ -41,8 +42,8 @@ pub(super) struct Bucket {
 impl Bucket {
     /// Returns the milliseconds until the bucket can accept another write id, or `None` if it can at `time`.
     fn millis_until_room(&self, time: u64) -> Option<u64> {
-        // A client's key may collide with the key of this internal row. If a transaction has locked it, retry after a
-        // millisecond.
+        // A bucket is an internal row, but a client may use the same key and lock it in a transaction. In that case,
+        // retry after a millisecond.
         self.row.writes.millis_until_room(time).or(self.row.lock.as_ref().map(|_| 1))
     }
 }
@@ -67,9 +68,9 @@ impl KvMachine {
         let mut wait = writes.millis_until_room(time);
         let mut wait_for_lookup = None;
         let own_selector = BucketSelector::for_id(id);
-        // Search the overflow row that the idempotency key selects, and the one that the request hash selects. An
-        // attempt from before the upgrade to cluster version 18 was stored by its hash, since its id did not include
-        // the idempotency key.
+        // Write ids that do not fit into the key's own row are stored in overflow rows. Search two of them: the one
+        // selected by the idempotency key, and the one selected by the request hash. An attempt from before the upgrade
+        // to cluster version 18 is in the latter, since its id did not include the idempotency key.
         for (selector, form) in [(BucketSelector::IdempotencyKey, id), (BucketSelector::Hash, id.without_name())] {
             let spilled_for = writes.spill_millis_left(selector, time);
             let spills = selector == own_selector && self.should_spill(id, writes);
@@ -77,8 +78,9 @@ impl KvMachine {
                 continue;
             }
             if BucketSelector::for_id(form) != selector {
-                // The sending node has not learned of the upgrade to cluster version 18 yet. Its write ids will soon
-                // include the idempotency key, so let it retry.
+                // This write id lacks the idempotency key that selects its bucket, because the sending node has not
+                // learned of the upgrade to cluster version 18 yet. That node will soon include the key, so let it
+                // retry.
                 wait_for_lookup = Some(LEGACY_WRITE_ID_RETRY_MILLIS);
                 continue;
             }

@@ -96,8 +96,9 @@ impl KvMachine {
         }
     }
 
-    /// Raises this shard's `earliest_offset` to that of the absorbed shard `right`, if that is higher once it is
-    /// converted to this shard's time.
+    /// Merges the clock state of the absorbed shard `right` into this shard's. Each shard records a lower bound on the
+    /// offset from its shard time to Unix time. This converts the bound of `right` to this shard's time, and keeps the
+    /// higher of the two.
     pub(super) fn absorb_clock(&mut self, right: &KvMachine) {
         if let Some(clock) = &mut self.clock {
             let low = right.clock.and_then(|clock| clock.wall_clock_offset_lower_bound);

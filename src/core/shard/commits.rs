@@ -59,12 +59,12 @@ fn bitmap_position(id: TxnId) -> (TxnId, u64) {
 }
 
 impl RecentCommits {
-    /// Creates an empty record, in which commits up to `revision` are unknown.
+    /// Creates an empty record of recent commits. It knows nothing about the commits up to and including `revision`.
     pub fn starting_after(revision: u64) -> RecentCommits {
         RecentCommits { bitmaps: VecDeque::new(), untracked_up_to: revision }
     }
 
-    /// Records that commits up to `revision` may be missing from the record.
+    /// Notes that transactions which committed at or before `revision` may be missing from this list of recent commits.
     pub fn mark_untracked_up_to(&mut self, revision: u64) {
         self.untracked_up_to = self.untracked_up_to.max(revision);
     }

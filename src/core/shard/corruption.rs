@@ -32,7 +32,8 @@ impl KvMachine {
     pub(super) fn discard_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
         log::warn!(shard = %self.shard.id, key = abbreviate_key(key), "deleting a key whose value is corrupt on all replicas");
         self.revision += 1;
-        // Use a placeholder for the old value, because watchers are notified of a deletion only if there was one.
+        // Watchers are notified of a deletion only if the key had a value. The real value is unreadable, so use an
+        // empty placeholder.
         let old = VersionedValue { version: self.revision - 1, expiry: None, value: Bytes::new() };
         let old = RowSummary::with_stats(ShardStats::default(), Some(&old));
         let cause = ChangeCause::Write { id: None, is_done: true };

@@ -3,7 +3,7 @@
 //!
 //! A [`ShardView`] returns rows only if the shard serves them, and only wrapped in a [`GuardedRow`]. That type's fields
 //! are private to this file, so a read must get the value through one of three methods, each of which handles locks and
-//! TTLs: [`GuardedRow::current`], [`GuardedRow::pinned`] and [`GuardedRow::for_txn_read`]. The `tidy` test forbids
+//! TTLs: [`GuardedRow::current`], [`GuardedRow::into_point_in_time_value`] and [`GuardedRow::for_txn_read`]. The `tidy` test forbids
 //! reading the data table directly.
 //!
 //! Invariants:
@@ -157,7 +157,7 @@ impl<'a> ShardView<'a> {
         Ok(Ok(row))
     }
 
-    /// Returns the shard, epoch and applied index for a read trace. `machine` must come from [`Self::machine_serving`].
+    /// Returns the shard, epoch and applied index for a read trace. `machine` must come from [`Self::machine_if_serving`].
     fn as_of(&self, machine: &KvMachine) -> ReadPosition {
         let applied = self.applied().expect("the state machine is already loaded");
         ReadPosition { shard: self.shard, epoch: machine.shard().epoch, applied_index: applied }
@@ -344,8 +344,8 @@ impl Row {
 pub(crate) struct LinearizableReadBounds {
     /// The read must not return a value that expires before this shard time.
     pub expiry_cutoff: u64,
-    /// The transaction that the read has already waited for at its key. Any other lock on that key was taken after the
-    /// read began.
+    /// The transaction whose lock this read has already waited for, if any. A lock that another transaction now holds
+    /// on the same key must have been taken after the read began.
     pub waited_for_txn: Option<TxnId>,
 }
 
@@ -447,9 +447,9 @@ impl GuardedRow {
         PinnedValue { PointInTimeValue: self.row.content.filter(|_| !is_overdue), writer }
     }
 
-    /// Returns the key's state for a transaction that reads without locks, and falls back to locking if a key is
-    /// write-locked or expired. `revision` is the view's revision, and `last_removal` is the revision of the key's last
-    /// known removal.
+    /// Returns the key's state for a transaction that reads without taking locks. If the key is write-locked or
+    /// expired, the transaction has to fall back to locking. `revision` is the shard's revision at the time of the
+    /// read, and `last_removal_revision` is the revision of the key's last known removal.
     pub(super) fn for_txn_read(
         &self,
         needs_value: bool,

@@ -55,8 +55,9 @@ impl RowHeader {
         })
     }
 
-    /// Returns whether the header has a lock, write ids or an absolute TTL deadline, so that decoding it may require
-    /// reading a long value. Headers that are long only because of large numbers are not detected.
+    /// Returns whether the header has a lock, write ids or an absolute TTL deadline. Such a header may not fit into the
+    /// row's preview (its first bytes), in which case decoding it reads the whole value. A header that is long only
+    /// because it contains large numbers is not detected.
     pub fn may_exceed_preview(&self) -> bool {
         self.row.lock.is_some() || !self.row.writes.is_empty() || self.row.absolute_expiry.is_some()
     }

@@ -30,8 +30,8 @@ use crate::{
 /// writes between two losses. A restore from a backup also raises the generation.
 const GENERATION_SHIFT: u32 = 44;
 
-/// Makes the shards of a new cluster look old in simulations: their initial revision and time are multiples of this
-/// value, so that runs cover high revisions and widely differing shard clocks. Zero in production.
+/// In simulations, the shards of a new cluster start with a revision and a time that are multiples of this value. That
+/// makes them look old, so that runs cover high revisions and widely differing shard clocks. Zero in production.
 const SIMULATED_INITIAL_SHARD_AGE: Threshold<u64> = threshold!("first-shard-age", 0);
 
 /// The key-value state machine of one replica: the shard descriptor, statistics over its rows, and other replicated
@@ -70,7 +70,7 @@ pub struct KvMachine {
     // The remaining fields exist only in memory, and are not persisted.
     pub(super) removals: RecentRemovals,
     pub(super) commits: RecentCommits,
-    /// Whether a command with a timestamp was applied since the last call of `take_has_timestamp`.
+    /// Whether a command with a timestamp was applied since the last call of `take_applied_timestamp_flag`.
     pub(super) has_applied_timestamp: bool,
     /// The bytes of rows read since the last call of `take_bytes_read`.
     pub(super) bytes_read: u64,
@@ -215,7 +215,7 @@ impl KvMachine {
         self.removals.last_removal_revision(key)
     }
 
-    /// Returns this machine with the `txn_fence` of `other`, so that transactions which `other` has aborted cannot take
+    /// Returns this machine with the `fenced_txn_number_max` of `other`, so that transactions which `other` has aborted cannot take
     /// a primary lock here and commit.
     pub(crate) fn with_txn_fence_from(self, other: &KvMachine) -> KvMachine {
         KvMachine { fenced_txn_number_max: other.fenced_txn_number_max, ..self }

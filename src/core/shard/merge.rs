@@ -49,7 +49,8 @@ impl KvMachine {
     /// Returns whether this state proves that `right` has been merged away. The proof holds on any replica, however
     /// stale.
     pub(crate) fn has_absorbed(&self, right: &Shard) -> bool {
-        // A right neighbour with the same start key but a higher id must have been split off after the merge.
+        // If this shard's current right neighbour starts at the same key as `right` but has a higher id, then `right`
+        // was merged into this shard, and the same keys were later split off again.
         let is_split_again = self.shard.range.end == right.range.start
             && self.range_state.as_ref().is_some_and(|state| state.right_neighbour > right.id);
         planted!(RepeatMergeAfterSplit, let is_split_again = false);
@@ -76,8 +77,9 @@ impl KvMachine {
     pub(super) fn absorb(&mut self, frozen: FrozenShard, time: u64, batch: &mut Batch) -> Result<Reply, EngineError> {
         let right = KvMachine::decode(&frozen.encoded_state_machine)?;
         if !self.may_absorb(&right.shard) {
-            // The merge is also done if this shard already contains the first key of `right`. `has_absorbed` misses
-            // that case if `right` was recreated after a quorum loss, which raised its epoch version.
+            // The merge has already happened if this shard contains the first key of `right`. Check that separately,
+            // because `has_absorbed` also compares epoch versions. It returns false if `right` was recreated with a
+            // higher version after a quorum loss.
             let has_key = self.shard.range.contains(&right.shard.range.start);
             let is_done = !self.is_frozen() && (has_key || self.has_absorbed(&right.shard));
             return Ok(if is_done {

@@ -15,7 +15,8 @@ pub(super) const OFFSET_TOLERANCE_MILLIS: i64 = 1000;
 pub struct WallTime {
     /// The highest time that a majority of the voters' clocks has reached.
     pub earliest: u64,
-    /// The lowest time that a majority of the voters' clocks has not passed.
+    /// The upper bound on the current time: the lowest time such that a majority of the voters' clocks show that time
+    /// or an earlier one.
     pub latest: u64,
 }
 
@@ -30,7 +31,7 @@ impl WallTime {
         Some(WallTime { earliest: clocks[surplus], latest: clocks[majority - 1] })
     }
 
-    /// Returns whether the clocks agree closely enough that more readings would barely change the bounds.
+    /// Returns whether `earliest` and `latest` are so close that readings of more wall clocks would barely change them.
     pub(crate) fn is_precise(self) -> bool {
         offset(self.latest, self.earliest) <= OFFSET_TOLERANCE_MILLIS
     }
@@ -42,14 +43,16 @@ impl WallTime {
 pub(super) struct ClockState {
     /// The total shard time in milliseconds during which the shard could not accept writes.
     pub outage_millis: u64,
-    /// The highest value so far of [`WallTime::earliest`] minus the shard time. It never decreases: if the wall clocks
-    /// fall behind and are corrected while the shard is down, that jump must not count as downtime.
+    /// The highest offset so far between the wall clocks ([`WallTime::earliest`]) and the shard time. It never
+    /// decreases. Otherwise, if the wall clocks fell behind and were corrected while the shard was down, their jump
+    /// forward would count as downtime.
     pub wall_clock_offset_lower_bound: Option<i64>,
-    /// The last value of [`WallTime::latest`] minus the shard time, or `None` if the leader had no readings from a
-    /// majority of the clocks.
+    /// The offset from the shard time to the upper bound of the Unix time ([`WallTime::latest`]), as last measured.
+    /// `None` if the leader had no readings from a majority of the voters' wall clocks.
     pub latest_wall_clock_offset: Option<i64>,
-    /// Unix time minus shard time, from when the voters' wall clocks last agreed. While they disagree, this value is
-    /// only clamped to the range between them, since either end of that range may come from a wrong clock.
+    /// Unix time minus the time on the shard's TTL clock, from when the voters' wall clocks last agreed. While they
+    /// disagree, the offset is kept, and only clamped to the range of their readings, since either end of that range
+    /// may come from a wrong clock.
     pub agreed_wall_clock_offset: Option<i64>,
 }
 

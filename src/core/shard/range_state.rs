@@ -1,5 +1,6 @@
-//! The optional part of a state machine, which only merges, pinned boundaries and range deletions create. Without it,
-//! the machine's row has the same encoding as in older releases.
+//! The optional part of a shard's state machine. It exists only once the shard has had a merge, a range deletion, or a
+//! start key that is pinned against automatic merges. While it is absent, the state machine is stored in the same
+//! encoding as in older releases.
 
 use serde::{Deserialize, Serialize};
 

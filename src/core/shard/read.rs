@@ -35,7 +35,7 @@ pub(crate) struct Page<T = Bytes> {
 enum LockStop {
     /// The page ends before the locked key.
     BeforeLockedKey,
-    /// The page contains only the locked key, with its value from before the lock was taken.
+    /// The page contains only the locked key, with the value that it had before it was locked.
     ReadPastLock,
 }
 
@@ -84,9 +84,10 @@ pub(crate) fn read_for_txn(
     Ok(if observed.is_empty() { Err(ReadBlocker::NotOwned) } else { Ok(observed) })
 }
 
-/// Reads a page of about `bytes_max` bytes for an export, starting at `from`. `on_expiry` is called with the page index
-/// and expiry of each row that has a TTL. A locked key is exported with its old value, because an export must work even
-/// if the shard with the primary lock is lost.
+/// Reads a page of about `bytes_max` bytes for an export, starting at `from`. For each row that has a TTL, `on_expiry`
+/// is called with the row's index in the page and its expiry. A key that a transaction has locked is exported with its
+/// old value: looking up the transaction's outcome needs the shard with its primary lock, and an export must work even
+/// if that shard is lost.
 pub(crate) fn export(
     shard: &ShardView,
     from: &[u8],
@@ -109,7 +110,7 @@ pub(crate) fn export(
 ///
 /// The page ends before a locked or expired key, and the read has to wait only if the range [begins
 /// with](Order::begins_with) that key. If that key was locked after the scan started, the page contains only that key.
-/// `time` is the shard time, which [`ScanDetail::Timed`] needs.
+/// `time` is the shard time, which [`ScanDetail::ValuesWithTtls`] needs.
 pub(crate) fn scan(
     shard: &ShardView,
     range: &KeyRange,
@@ -293,8 +294,9 @@ fn expired_keys(
     Ok(scanned.map_or(ReadBlocker::NotOwned, |_| ReadBlocker::Expired(keys)))
 }
 
-/// Returns a short key at which a scan can resume after `key`, which is the only row in the range. If no part of the
-/// range remains at that position, the router tells the client that the scan is complete.
+/// Returns the position at which a scan resumes after `key`, which is the only row in the scanned range. The position
+/// is chosen to be short. If it leaves nothing of the range to scan, the router tells the client that the scan is
+/// complete.
 fn position_after_only_row(key: Bytes, KeyRange { start, end }: &KeyRange, order: Order) -> Bytes {
     match start.iter().position(|byte| *byte < u8::MAX) {
         _ if order == Order::Descending => key,

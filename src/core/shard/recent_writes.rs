@@ -77,8 +77,8 @@ impl RecentWrites {
     /// Looks up an earlier attempt of the write `id` that has not expired at `time`, and returns its id and result. The
     /// returned id differs from `id` if one attempt was authenticated and the other anonymous.
     pub fn find(&self, id: WriteId, time: u64) -> Option<(WriteId, ConditionResult)> {
-        // Search newest first: an anonymous attempt may match the writes of several users, and most likely retries the
-        // last.
+        // Search the newest entries first. An attempt without a user may match the recorded writes of several users,
+        // and is most likely a retry of the latest one.
         planted!(ForgetWriteIds, return None);
         self.unexpired(time).rev().find_map(|entry| match entry.write {
             RecentWrite::Id(known, result) if known.is_same_write(id) => Some((known, result)),

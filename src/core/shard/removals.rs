@@ -33,7 +33,8 @@ impl PartialEq for RecentRemovals {
 impl Eq for RecentRemovals {}
 
 impl RecentRemovals {
-    /// Creates an empty record, in which removals up to `revision` are unknown.
+    /// Creates an empty record of recently removed keys. It knows nothing about the removals up to and including
+    /// `revision`.
     pub fn tracking_after_revision(revision: u64) -> RecentRemovals {
         RecentRemovals { entries: VecDeque::new(), untracked_up_to: revision }
     }

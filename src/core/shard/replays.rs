@@ -2,7 +2,7 @@
 //! written together with the id, and are transferred with the client sessions. They may be evicted early, since a retry
 //! without them still learns which branch ran.
 //!
-//! Invariant: a shard's stored results take at most [`BYTES_MAX`] bytes.
+//! Invariant: a shard's stored results take at most [`STORED_RESULTS_BYTES_MAX`] bytes.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -48,7 +48,8 @@ fn key(shard: ShardId, entry_key: &ReplayKey) -> Vec<u8> {
     [PREFIX, &shard.0.to_be_bytes(), entry_key].concat()
 }
 
-/// Returns the inclusive start key and exclusive end key of a shard's results from `first` to `last`.
+/// Returns the inclusive start key and exclusive end key of the rows that store the transaction results of `shard` from
+/// `first` to `last`.
 fn bounds(shard: ShardId, first: &ReplayKey, last: &ReplayKey) -> [Vec<u8>; 2] {
     [key(shard, first), [&key(shard, last)[..], &[0]].concat()]
 }
@@ -180,8 +181,8 @@ impl ReplaySummary {
         let own = self.load(shard, batch)?;
         for (entry_key, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
             let entry = StoredTxnResults { time: entry.time.saturating_add(time).saturating_sub(from), ..entry };
-            // Keep the newer entry: a split copies results to both halves, and one of them may have reused the id
-            // since.
+            // If both merged shards have a result under this write id, keep the newer one. An earlier split copied the
+            // results to both halves, and one half may have reused the id since.
             if own.0.get(&entry_key).is_none_or(|own| own.time < entry.time) {
                 self.put(shard, &entry_key, Some(entry), batch)?;
             }

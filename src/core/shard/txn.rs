@@ -128,7 +128,8 @@ impl TxnApplier<'_> {
         self.bytes_read < READ_BYTES_PER_COMMAND_MAX.get() && self.machine.shard.range.contains(key)
     }
 
-    /// Reads the row of `key`. Unless `is_whole` is set, the value may be omitted, so the row must not be written back.
+    /// Reads the row of `key`. Unless `needs_value` is set, the value may be omitted, and the row must then not be
+    /// written back.
     fn load_row<'k>(&mut self, key: &'k Bytes, needs_value: bool) -> Result<LoadedRow<'k>, EngineError> {
         let (row, stats) = self.machine.load_row(key, needs_value, self.batch)?;
         self.bytes_read += if needs_value { stats.bytes } else { 0 };

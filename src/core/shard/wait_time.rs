@@ -25,8 +25,9 @@ pub fn deduct_wait(op: &mut Op, waited: Duration) {
         Op::Write(write) => write.ttl.deduct_wait(millis),
         Op::Txn(op) if op.has_absolute_expiry() => Arc::make_mut(op).deduct_wait(millis),
         Op::Range(op) => {
-            // Advance the clock of the shard that is being merged, unless it is zero, which means that the shard has no
-            // TTLs. A decoding error can be ignored, since the receiver then rejects the request.
+            // Add the time that the request has waited to the TTL clock of the shard that is being merged. A clock of
+            // zero stays zero, because it means that the shard has no TTLs. A decoding error can be ignored here, since
+            // the receiver will reject the request.
             if let RangeOp::Absorb { right, .. } = &mut **op
                 && let Ok(mut machine) = KvMachine::decode(&right.encoded_state_machine)
                 && machine.time > 0

@@ -126,7 +126,8 @@ impl KvMachine {
             if stats == ShardStats::default() || !self.shard.range.contains(&key) {
                 continue;
             }
-            // Read the value only if the row has write ids, since dropping those rewrites the row with its value.
+            // The row was loaded without its value. Load the value too if the row has write ids, because dropping
+            // expired ids rewrites the whole row.
             if !before.writes.is_empty() {
                 before = self.load_row(&key, true, batch)?.0;
             }

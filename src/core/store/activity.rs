@@ -160,8 +160,8 @@ mod tests {
     #[test]
     fn samples_first_client_key_not_primary_lock() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        // A primary lock's key is derived from the client's key. For a long key it contains only a prefix, and so sorts
-        // before the client's key.
+        // The key of a transaction's primary lock is derived from one of the client's keys. If that key is long, only a
+        // prefix of it is used. The lock's key can then sort before the client's key, as it does here.
         let owner = LockOwner { id, primary: "cou!txn.1.1.1".into() };
         let lock = |keys: &[Bytes]| {
             let keys = keys.iter().map(|key| (key.clone(), KeyUse::UPDATE)).collect();

@@ -34,7 +34,8 @@ impl CopyPacer {
 /// Whether the store must wait for the sync of a batch that writes snapshot rows or deletes garbage.
 #[derive(Clone, Copy, PartialEq)]
 pub enum SyncMode {
-    /// The store keeps working during the sync. Only acknowledgements wait, and after a crash the work is redone.
+    /// The store keeps working during the sync, and delays only its acknowledgements. If the node crashes before the
+    /// sync completes, the batch's work is redone.
     Deferred,
     /// The store blocks until the batch is synced, because a snapshot installation begins in it.
     Blocking,

@@ -22,7 +22,7 @@ use crate::{
 /// The maximum number of stalled replicas listed in a disk report.
 const REPORTED_STALLS_MAX: usize = 64;
 
-/// Tags a corrupt page error with `shard`, so that [`Store::avoid_corrupt_pages`] can avoid the page after the next
+/// Tags a corrupt page error with `shard`, so that [`Store::stop_applying_corrupt_shards`] can avoid the page after the next
 /// restart. Other errors are returned unchanged.
 #[cold]
 pub(super) fn attribute_to_shard(error: EngineError, shard: ShardId) -> EngineError {
@@ -93,9 +93,10 @@ impl CorruptionTracker {
         if self.values.is_empty() || op.is_read() {
             return Ok(());
         }
-        // Allow a write that does not read the old value, if that value is corrupt on all replicas and an administrator
-        // has discarded it. Applying the write stalls the replica on purpose: `resume_stalled` then removes the
-        // unreadable row.
+        // Reject a write to a key whose value is corrupt, with one exception: the write does not read the old value,
+        // and that value may be overwritten, or an administrator has discarded it because it is corrupt on all
+        // replicas. Applying such a write stalls the replica on purpose: `resume_stalled_replicas` then removes the unreadable
+        // row.
         let needs = |key: &[u8], is_plain: bool| {
             let corrupt = self.values.get(key);
             corrupt.is_some_and(|corrupt| {
@@ -160,8 +161,9 @@ impl Store {
                 }
                 Some(RepairState::Superseded) if may_request_snapshot => group.catch_up_by_snapshot(),
                 Some(RepairState::Discarded) => group.discard_lost_value(),
-                // The search found no replica with an intact or newer row, so no snapshot can help. Stop waiting for
-                // one, because the leader may need this replica's appends to commit.
+                // The search for a copy of the corrupt value found no replica with an intact or newer row, so a
+                // snapshot cannot help. Stop waiting for a snapshot and append entries again, because the leader may
+                // need this replica for a quorum.
                 Some(RepairState::Lost) => group.cancel_snapshot_wait(),
                 Some(RepairState::Searching | RepairState::Superseded) => {}
             });

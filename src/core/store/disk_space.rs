@@ -40,15 +40,16 @@ use crate::{
 const SNAPSHOT_REQUEST_ELECTION_TIMEOUTS: u64 = 3;
 /// How many times the rows of a snapshot are written to disk: to the WAL, to the staging table, and to the data table.
 const SNAPSHOT_WRITE_AMPLIFICATION: u64 = 3;
-/// Defines the snapshots and membership changes that are small enough for an almost full disk. A snapshot qualifies up
-/// to the disk reserve divided by this value, and an append with a membership change up to the free space divided by
-/// it.
+/// Limits the size of the snapshots and membership changes that an almost full disk still accepts. A snapshot may be as
+/// large as the disk reserve divided by this value. An append with a membership change may be as large as the free
+/// space divided by this value.
 const TINY_WRITE_SPACE_DIVISOR: u64 = 256;
-/// An append that changes the membership is accepted on any disk up to this many bytes, because the WAL has already
-/// allocated the space.
+/// The size in bytes up to which a raft append with a membership change is accepted, however full the disk is. This is
+/// safe because the WAL's space is already allocated.
 const CONF_CHANGE_BYTES_MAX: u64 = 4 << 10;
-/// Views that backups and snapshots have pinned are released if they keep more than `disk_reserve` divided by this
-/// value from being reused, while the free space above `disk_reserve` is less than twice that amount.
+/// Limits the disk space that the pinned views of backups and snapshots may keep from being reused on a nearly full
+/// disk. The limit is `disk_reserve` divided by this value. The views are released if they exceed it while the free
+/// space above `disk_reserve` is less than twice the limit.
 const PINNED_SPACE_RESERVE_DIVISOR: u64 = 8;
 /// Caps the bytes that pinned views may retain on a nearly full disk, in case the `disk_reserve` setting is very large.
 const PINNED_BYTES_MAX: Threshold<u64> = threshold!("pinned-bytes", 1 << 30);
@@ -126,7 +127,8 @@ impl Store {
         }
         let bytes: u64 = message.entries.iter().map(|entry| entry.data.len() as u64).sum();
         let changes_members = message.entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
-        // Allow some payload: writes proposed before the disk filled precede the membership change in the log.
+        // An append with a membership change may also carry a small amount of data, because writes that were proposed
+        // before the disk filled up precede the change in the log.
         let is_tiny = bytes <= CONF_CHANGE_BYTES_MAX.max(self.disk.space.available / TINY_WRITE_SPACE_DIVISOR);
         !(changes_members && is_tiny)
     }
@@ -141,7 +143,8 @@ impl Store {
             _ => op.is_idempotent(),
         };
         let refused_from = if is_harmless || op.only_removes() && !leaves_dedup_row {
-            // Deletions eventually free space, unless they leave a row behind to deduplicate retries.
+            // Accept these operations on a full disk, until the store starts to drop raft entries. That includes
+            // deletions, which eventually free space, unless they leave a row behind to deduplicate retries.
             Fullness::DropsRaftEntries
         } else if op.is_read() {
             return Ok(());
@@ -206,8 +209,8 @@ impl Store {
 
     pub(super) fn tick_disk_space(&mut self) {
         let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::bytes).sum();
-        // The sum misses rows that have no active replica, such as garbage or those of a quarantined replica. Do not
-        // let the total decrease while such rows exist.
+        // `counted` omits rows that belong to no active replica, such as garbage rows or those of a quarantined
+        // replica. While such rows exist, do not let the recorded size of the live rows decrease.
         let is_all = self.replicas.are_all_active()
             && self.cx.keys.garbage.is_empty()
             && self.cx.keys.orphaned_ranges.is_empty();
@@ -249,8 +252,9 @@ impl Store {
         self.disk.space.snapshot_request_ticks.entry(shard).or_insert(due);
     }
 
-    /// Requests a snapshot for a replica that has been dropping entries, since the snapshot may free space. Only one
-    /// replica does so per tick: the one that has waited longest.
+    /// While the disk is too full for raft entries, requests a raft snapshot for a replica that has been dropping them.
+    /// The snapshot may be smaller than the replica's current data, and so free space. Each tick serves only one
+    /// replica: the one that has waited longest.
     fn request_snapshot_to_free_space(&mut self) {
         if !self.has_no_space_for_entries() {
             return self.disk.space.snapshot_request_ticks.clear();
@@ -276,14 +280,14 @@ impl Store {
         // A snapshot in progress already has part of its rows on disk, so do not require that space again.
         let needed =
             if self.jobs.incoming_snapshots.has(header.shard) { 0 } else { SNAPSHOT_WRITE_AMPLIFICATION * new };
-        // Only a tiny snapshot may use the last free space, because on a file system that cannot punch holes, the space
-        // for the snapshot's rows may never be returned. With no free space left, not even an empty snapshot could be
-        // installed.
+        // Only a tiny snapshot may use the last free space on the disk. A file system that cannot punch holes may never
+        // get back the space that the snapshot's rows took, and on a completely full disk not even an empty snapshot
+        // could be installed.
         let reserve = self.cx.config.disk_reserve;
         let is_tiny = new <= reserve / TINY_WRITE_SPACE_DIVISOR;
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
-        // A memtable flush may need a quarter of the disk reserve. Keep more than that free, or the next few writes
-        // would make flushing impossible forever.
+        // Decide how much disk space must stay free. A memtable flush may need up to a quarter of the disk reserve, so
+        // keep more than that. Otherwise a few more writes would leave too little space to ever flush again.
         let kept = self.disk.space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
         planted!(SnapshotLeavesOneFlush, let kept = kept.min(reserve / 4));
         planted!(OverestimateFlushSpace, let kept = reserve / 4);

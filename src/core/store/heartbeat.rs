@@ -230,8 +230,9 @@ impl Store {
             if is_due {
                 heartbeats.extend(heartbeat(group));
             }
-            // Treat a shard as quiesced only once it was reported in that state. It may wake and quiesce again between
-            // two periodic heartbeats, and Prophet still needs its new size.
+            // Record the shard as quiesced, which makes its heartbeats less frequent, only if a heartbeat is being sent
+            // in that state. A shard may wake, change and quiesce again between two periodic heartbeats, and Prophet
+            // still needs its new size.
             *last_heartbeat = Some(LastHeartbeat { term_epoch_and_caught_up: summary, is_quiesced: is_quiesced && is_due });
         }
         // Send the message even without heartbeats, to poll Prophet for orders.

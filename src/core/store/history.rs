@@ -35,7 +35,8 @@ const PAGE_BYTES: Threshold<usize> = threshold!("changed-keys-bytes", 512 << 10)
 pub struct History {
     /// The changes, in ascending order of revision.
     changes: VecDeque<ChangeEvent>,
-    /// The revision above which the history is complete, for the keys before the first entry of `floors`.
+    /// The history contains every change after this revision. Applies to all keys except those that merges have added,
+    /// which have their own revisions in `floors`.
     complete_after_revision: u64,
     /// For each key range that a merge added, its start key and the revision above which its history is complete, in
     /// ascending key order.
@@ -151,8 +152,8 @@ impl History {
         ChangedKeys { keys: keys.into_iter().collect(), ranges, next_page_revision: next }
     }
 
-    /// Drops the changes up to and including `revision`, and records that the history of their keys is complete only
-    /// above those changes.
+    /// Drops the changes up to and including `revision`. For the key range of each dropped change, records that the
+    /// history is complete only after that change's revision.
     pub fn evict_up_to(&mut self, revision: u64) {
         while let Some(change) = self.changes.pop_front_if(|change| change.revision <= revision) {
             planted!(TrustTrimmedWatchHistory, continue);

@@ -56,7 +56,8 @@ impl EvictionQueue {
                 history.evict_up_to(old.last_revision);
             }
         }
-        // Keep the newest changes even if they exceed the limit, or watchers would never see a large value.
+        // Always keep the newest changes, even if they alone exceed the memory limit. Otherwise a large value would be
+        // evicted before any watcher could see it.
         self.push(shard, new);
         invariant!(
             self.bytes <= bytes_max.max(new.bytes),
@@ -95,7 +96,8 @@ impl HistoryBudget {
             for replica in replicas.iter_mut() {
                 replica.histories.for_backup = replica.histories.for_watches.as_ref().map(History::without_values);
             }
-            // The copies have no values, but are charged at their original size until they are evicted.
+            // Copy the eviction queue too. The copied changes have no values, but count against the budget at their
+            // original size until they are evicted.
             self.for_backup = Some(self.for_watches.clone());
         }
         self.last_backup_request = now;

@@ -115,12 +115,12 @@ pub enum Input {
     WritePauseTimer {
         /// The consistent snapshot that paused writes.
         snapshot: ConsistentSnapshotId,
-        /// True if the whole pause has elapsed, false if only its first half has.
+        /// True if the timer marks the end of the write pause, and false if it marks the halfway point.
         has_expired: bool,
     },
     /// A long-poll request for key changes, which a node sends on behalf of its watch clients.
     Poll(Ticket, Box<Poll>),
-    /// Prophet's split and merge orders, in response to [`Send::Activity`].
+    /// Prophet's split and merge orders, in response to [`Send::LoadReport`].
     BoundaryOrders(Vec<SplitOrMergeCommand>),
     /// The result of a [`Send::Absorb`] call.
     AbsorbResponse {
@@ -217,7 +217,7 @@ pub enum Send {
     Alive {
         /// The destination store.
         to: StoreId,
-        /// Shards shared with the destination whose replica on this store is quarantined.
+        /// The shards that both stores replicate, and for which the sending store's replica is quarantined.
         without: Vec<ShardId>,
         /// This node's wall clock in Unix milliseconds, if the cluster version supports it.
         wall_clock: Option<u64>,
@@ -284,7 +284,8 @@ pub enum Send {
         start: Bytes,
         /// The encoded state machine and the rows of the frozen shard.
         right: Box<FrozenShard>,
-        /// Whether the neighbour already has the rows, so that this call only checks if the merge is confirmed.
+        /// Whether the left neighbour already has the frozen shard's rows, so that this call only checks if the merge
+        /// is confirmed.
         is_status_check: bool,
     },
     /// The response to [`Input::DiskRequest`].
@@ -315,7 +316,8 @@ pub struct DetachedScan {
     /// The scan request, with its remaining timeout.
     pub request: DataRequest,
     pub(super) view: View,
-    /// The page must not contain a value that expires before this time, in milliseconds on the shard's TTL clock.
+    /// The scan's result must not contain a value that expires before this time, in milliseconds on the shard's TTL
+    /// clock.
     pub(super) expiry_cutoff: u64,
     /// The time on the shard's TTL clock, in milliseconds, from which the remaining TTLs in the page are computed.
     pub(super) shard_time: u64,

@@ -89,8 +89,8 @@ impl Store {
             self.refresh_neighbours();
         }
         if ticks.is_multiple_of(self.cx.config.group.heartbeat_ticks as u64) {
-            // A replica without data does not know its peers, so also send "alive" messages to the stores that sent
-            // one.
+            // A replica without data does not know its peers. While this store has such a replica, it also sends
+            // "alive" messages to every store from which it has just received one.
             let lacks_peers = self.replicas.awaits_data();
             let callers = self
                 .peers
@@ -221,8 +221,8 @@ fn wake_if_affected(group: &mut Group<KvMachine>, store: StoreId, reason: WakeRe
     let peer = group.machine().and_then(|machine| machine.shard().peer_on(store));
     let Some(peer) = peer.copied() else { return false };
     let is_leader = group.leadership().0 == peer.replica;
-    // Campaign even if the group is awake. A request may have woken it just now, so that its election timer has barely
-    // started.
+    // If the leader's store is lost, campaign even if the group is not quiesced. A request may have woken the group
+    // just now, in which case its election timer has barely started.
     if is_leader && reason == WakeReason::PeerStoreLost {
         group.wake_to_campaign();
         return true;

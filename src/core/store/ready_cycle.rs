@@ -27,8 +27,8 @@ const CYCLE_LOG_BYTES_MAX: Threshold<u64> = threshold!("turn-log-bytes", 2 << 20
 /// The maximum bytes of existing rows that one ready cycle reads to apply entries, across all shards. This also bounds
 /// the batch, which may receive a copy of each row.
 const CYCLE_ROW_BYTES_MAX: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
-/// The bytes of existing rows that a ready cycle reads are also limited to `raft.batch-bytes-max` times this factor, so
-/// that a small setting keeps ready cycles short.
+/// One ready cycle reads at most `raft.batch-bytes-max` times this factor in bytes of existing rows, in addition to the
+/// limit [`CYCLE_ROW_BYTES_MAX`]. Lowering that setting thus keeps ready cycles short.
 const CYCLE_ROW_BYTES_PER_BATCH_BYTE: u64 = 64;
 
 /// State that is carried between the phases of a ready cycle, and from one ready cycle to the next.
@@ -160,7 +160,8 @@ impl Store {
             return;
         }
         if inner.get_msg_type() == MessageType::MsgRequestVote && self.replicas[shard].ttl.has_clock() {
-            // If the candidate wins, it may need the wall clocks of its voters before it can serve requests.
+            // Send this store's wall clock to the candidate. If it wins, it may need the wall clocks of its voters to
+            // set the shard's TTL clock before it can serve requests.
             self.send_wall_clock(message.from.store);
         }
         let replica = &mut self.replicas[shard];
@@ -290,8 +291,8 @@ impl Store {
             let page = self.jobs.exports.begin_page(export, pinned, &self.replicas, &self.cx);
             self.read_page(page.shard(), || ReadOutput::ExportPage(page.read()))?;
         }
-        // Release a snapshot's key reservation only here, once raft has accepted the snapshot and the replica owns the
-        // keys.
+        // Release the key range that was reserved for an incoming snapshot no earlier than this. By now raft has
+        // accepted the snapshot, and the replica owns the keys.
         self.acknowledge_installed(installed, batch);
 
         // 6. Remove replicas and rows. This follows the raft groups, which would otherwise write rows of an erased

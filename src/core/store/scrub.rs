@@ -65,7 +65,8 @@ impl StoredReplica {
         if is_known(Table::Group)? || is_known(Table::Tombstone)? {
             return Ok(shard);
         }
-        // A shard has a higher id than the parent from which it was split.
+        // The local replica that holds `key` belongs to a parent of `shard` only if its shard id is lower, because a
+        // split gives the new shard a higher id than its parent.
         Ok(Self::shard_containing_key(view, key)?.map_or(shard, |owner| owner.min(shard)))
     }
 
@@ -90,7 +91,8 @@ pub fn stored_replicas(view: &View) -> Result<Vec<StoredReplica>, EngineError> {
 pub fn incoming_snapshot_ranges(view: &View) -> Result<Vec<KeyRange>, EngineError> {
     let mut ranges = Garbage::unfinished_snapshot_ranges(view)?;
     for row in view.scan(Table::Install, &[], &[])? {
-        // Skip a record that cannot be decoded. Its replica is quarantined.
+        // Skip a snapshot installation whose record cannot be decoded. The store quarantines such a replica, so its
+        // rows are not served.
         ranges.extend(decode::<SnapshotInstallRecord>(&row?.1).ok().and_then(|installing| installing.header.range));
     }
     Ok(ranges)
@@ -187,7 +189,8 @@ impl Scrub {
             return Ok(ScrubStep { bytes, stats_mismatch: None });
         }
         let StoredReplica { shard, stats, .. } = reading.replica;
-        // After the last replica, continue directly with the other tables.
+        // The last shard has an empty end key. `next_key` then becomes `None`, so that the scrub moves on to the other
+        // tables without looking for another replica.
         self.next_key = Some(shard.range.end).filter(|end| !end.is_empty());
         Ok(ScrubStep { bytes, stats_mismatch: reading.stats.is_some_and(|found| found != stats).then_some(shard.id) })
     }
@@ -225,7 +228,8 @@ impl Scrub {
             return Ok(());
         }
         while let Some(&table) = self.remaining_tables.0.front() {
-            // Skip long values. A snapshot's receiver will soon read its staged values anyway.
+            // Scan only the previews of the rows, which skips long values. Those in the staging table need no scrub,
+            // because installing their snapshot will soon read them anyway.
             for row in view.scan_previews(table, &self.remaining_tables.1, &[])? {
                 let (key, row) = row?;
                 if bytes_left == 0 {

@@ -47,7 +47,8 @@ impl SourceState {
     /// Returns the leases that have expired or been revoked at the source since this state was read. Fails if the
     /// source has changed in any other way.
     async fn removed_leases(&self, source: &Source) -> Result<Vec<i64>, Failure> {
-        // Read the revision first, so that every lease that was removed by then is absent from the list.
+        // Read the source's revision before listing its leases, so that every lease removed up to that revision is
+        // absent from `leases`.
         let revision = source.revision().await?;
         let leases = source.leases().await?;
         let is_expiry = |event: &Event| {

@@ -51,8 +51,8 @@ impl Hello {
         Self { protocol: PROTOCOL, identity, channel }
     }
 
-    /// Creates a hello from this node's current identity, with the protocol number that locks out older builds if
-    /// needed.
+    /// Creates a hello from this node's current identity. If the node must lock out older builds, the hello carries a
+    /// protocol number that those builds reject.
     pub fn for_node(own: &SharedIdentity, channel: Channel) -> Self {
         let protocol = if own.locks_out_old_builds() { PROTOCOL_AFTER_MIGRATION } else { PROTOCOL };
         Self { protocol, identity: own.get(), channel }

@@ -237,8 +237,9 @@ impl File for RealFile {
         match os::punch_hole(&self.file, offset, bytes) {
             // These errors are expected: punching a hole needs space for metadata, and not all file systems support it.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::INTR) => {}
-            // A sandbox may return any error, so only warn. The bytes are no longer needed, and a failing disk will
-            // also fail the next sync.
+            // Only warn about other errors, because a sandbox that forbids `fallocate` may return any error code. That
+            // is safe: the bytes in the hole are no longer needed, and if the disk is really failing, the next sync
+            // fails too.
             Err(error) => WARNED.call_once(|| {
                 log::warn!(
                     "cannot punch a hole into {}, so the space of deleted values is reused but not returned; a sandbox \

@@ -150,12 +150,12 @@ mod portable {
         Err(Errno::NOSYS)
     }
 
-    /// Returns false, since only btrfs has the attribute.
+    /// Returns false, since the no-copy-on-write file attribute exists only on Linux's btrfs.
     pub fn lacks_no_copy_on_write(_: &File) -> Result<bool> {
         Ok(false)
     }
 
-    /// Always fails. It is never called, since [`lacks_no_copy_on_write`] returns false.
+    /// Always fails. It is never called, since [`is_btrfs_copy_on_write`] returns false.
     pub fn set_no_copy_on_write(_: &File) -> Result<()> {
         Err(Errno::NOSYS)
     }

@@ -156,8 +156,8 @@ impl RealStream {
         })
     }
 
-    /// Returns the stream for writing once its handshake is complete, and wakes a reader that waited for the first
-    /// write.
+    /// Returns the stream for writing once its handshake is complete. Reads on an outbound TLS stream are blocked until
+    /// the first write, so this also wakes any blocked reader.
     fn poll_writable(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
         self.reader_awaiting_first_write.take().flatten().into_iter().for_each(Waker::wake);
         self.poll_open(context)

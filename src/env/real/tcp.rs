@@ -90,7 +90,8 @@ impl Listener for RealListener {
                 PortKind::Http | PortKind::Monitor | PortKind::Redis => CallerKind::Clients,
             };
             set_socket_options(&stream, callers);
-            // Omit the source port. It differs for each connection, and the log deduplicates only identical lines.
+            // Leave the source port out of the client's address, which appears in log lines. The port differs for each
+            // connection, and the log deduplicates only identical lines.
             let from = from.ip().to_canonical().to_string();
             let stream = match &self.tls {
                 Some(tls) => RealStream::accepted(tls.accept(callers, stream)),

@@ -35,8 +35,9 @@ const DRAIN_BEFORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of bytes that are read and discarded after telling a peer that its connection is rejected.
 const DRAIN_BEFORE_CLOSE_BYTES_MAX: u64 = 1 << 20;
 
-/// How long a stopping node waits for the responses to the writes that it has accepted. This is the default request
-/// deadline, after which the caller has given up. The caller's later requests are stalled in the meantime.
+/// How long a stopping node waits until it has responded to all writes that it has accepted from a peer. This equals
+/// the default request deadline, after which the peer has given up on them. The peer's later requests are stalled
+/// during the wait.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -134,8 +135,9 @@ impl Connection {
                 shared.report(NetworkEvent::ForeignRaftMessage { peer: *peer }).await;
             }
             writer.send_refusal(shared, &mut reader, end).await;
-            // Do not report `NetworkEvent::Refused`. The node reacts to that event by asking to inspect the foreign
-            // cluster's next connection, so every connection from that cluster would be inspected.
+            // Report a broken connection instead of `NetworkEvent::Refused`. The node reacts to `Refused` by asking to
+            // inspect (read before rejecting) the next connection from the foreign cluster. This connection was already
+            // inspected, so reporting `Refused` again would repeat the inspection forever.
             return Err(ConnectionEnd::Broken("the peer belongs to another cluster".into()));
         }
         Self::finish_handshake(shared, reader, writer, link, handshake_result).await

@@ -94,7 +94,7 @@ struct NetworkState {
     /// Raised by [`Transport::leave`], when the node starts to shut down.
     shutting_down: SignalSender,
     /// The foreign cluster whose next connection is inspected before it is rejected, see
-    /// [`Transport::inspect_next_connection`].
+    /// [`Transport::inspect_next_foreign_connection`].
     cluster_to_inspect: Mutex<Option<ClusterId>>,
     failures: Mutex<FailureTable>,
     events: mpsc::Sender<NetworkEvent>,
@@ -152,7 +152,7 @@ impl Transport {
     /// Sends `body` to the node at `address`, over the outbound connection for `channel`. The transport connects and
     /// reconnects automatically, and resolves the host name each time.
     ///
-    /// A message to an address that is not [allowed](Self::allowed) is dropped silently, so a caller that expects a
+    /// A message to an address that is not [allowed](Self::allow_list) is dropped silently, so a caller that expects a
     /// response must check the list first.
     pub fn send(&self, channel: Channel, address: &str, body: Body) {
         if !self.allow_list.allows(address) {

@@ -106,7 +106,8 @@ impl Verifier {
                 );
             }
         }
-        // The newest descriptor of a shard comes last, and so replaces the others in the map.
+        // Sort by epoch, so that the newest descriptor of each shard comes last and overwrites the older ones in the
+        // map that is collected below.
         shards.sort_by_key(|shard| (shard.epoch.version, shard.epoch.conf_ver));
         let address_book = self.router.address_book();
         let is_in_use = |store: &StoreId| !address_book.stores.get(store).is_some_and(|info| info.state.is_gone());

@@ -75,11 +75,13 @@ impl DiskRequestHandler {
         if let DiskReply::Report(report) = &mut reply {
             let DiskReport { store, is_dropping_raft_entries: drops_entries, stalled_shards, .. } = std::mem::take(&mut **report);
             let mut own = self.disk_state.report().clone();
-            // Report a corrupt block only if no verification is in progress, because that checks the block again.
+            // Report an unrepaired corrupt block only if no verification (a full-speed scrub) is in progress. A running
+            // verification will check that block again.
             if own.corrupt_file.is_none() && own.verification.as_ref().is_none_or(|scrub| scrub.is_done) {
                 own.corrupt_file = self.disk_state.unrepaired_block_message(&self.context.engine);
             }
-            // The repair task may not have seen the most recently found corrupt values yet.
+            // Also consult the engine's count of corrupt values. The count in `own` comes from the repair task, which
+            // may not have seen the most recently found ones yet.
             let corrupt_values = own.corrupt_values.max(self.context.engine.corrupt_value_count() as u64);
             **report = DiskReport { store, is_dropping_raft_entries: drops_entries, stalled_shards, corrupt_values, ..own };
         }
@@ -115,9 +117,10 @@ impl DiskRequestHandler {
             buggify!(Corruption, "value-copy-late");
             let engine = self.context.engine.clone();
             let id = ValueId { key: key.clone(), hash, header: Bytes::copy_from_slice(row_header_bytes(&start)) };
-            // If this node has a corrupt file, search the value log before the B-tree, because reading a corrupt B-tree
-            // page makes the node exit. This node may hold the last intact copy of the value, and it cannot abandon its
-            // files until the requester has repaired that value.
+            // If this node has a corrupt file, look for the value directly in the value log before trying the B-tree.
+            // Reading a corrupt B-tree page would make the node exit without responding. It may hold the last intact
+            // copy of the value, and it cannot abandon its corrupt files until the requester has repaired the value
+            // from that copy.
             let has_corrupt_file = self.disk_state.has_corrupt_file();
             planted!(MissCopyBehindCorruptPage, let has_corrupt_file = false);
             if has_corrupt_file {
@@ -178,8 +181,8 @@ fn find_copy(
         Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
         Ok(None) => false,
         Err(error @ EngineError::CorruptValue(_)) => {
-            // Report the error unless this node's copy is confirmed to be corrupt. After a mere read error, it may
-            // still be the last intact copy.
+            // Fail with the read error unless this node's copy is confirmed to be corrupt. The error may be transient,
+            // and this node may still hold the last intact copy.
             let has_requested_key = |value: &CorruptValue| value.key == key;
             if engine
                 .corrupt_values()
@@ -219,7 +222,8 @@ fn find_copy(
         Err(EngineError::CorruptValue(_)) if search(key) == Some(CopySearchOutcome::AwaitsReplica) => {
             return Ok(search_undecided_reply());
         }
-        // Report a corrupt copy only if it is still the current row. Otherwise a later entry has replaced it.
+        // Reply that this node's copy is corrupt too only if that copy is still the key's current row. Otherwise a
+        // later log entry has replaced it.
         Err(EngineError::CorruptValue(_)) if is_also_corrupt => return Ok(DiskReply::CopyIsCorrupt),
         Err(EngineError::CorruptValue(_)) => false,
         row => row?.is_some(),

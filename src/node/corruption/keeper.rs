@@ -233,8 +233,8 @@ impl DataDirKeeper {
                 let Identity { cluster, store, .. } = context.identity.get();
                 let surveyor = ClusterSurveyor { router: context.router.clone(), cluster, store };
                 planted!(QuarantineNeedsOpenStore, let store = context.router.store());
-                // Set the store id, because the corruption may have kept the store from opening, and a router without a
-                // store does not call Prophet.
+                // The router calls Prophet only once it knows this node's store id. Set the id here, because the
+                // corruption may have kept the store from opening, and thus from setting it.
                 context.router.set_store(store, cluster);
                 return surveyor.perform(action).await;
             }

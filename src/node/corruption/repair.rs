@@ -113,8 +113,8 @@ pub(crate) async fn run(
     loop {
         let due = repairer.next_values_to_repair();
         let is_busy = due.len() == CONCURRENT_REPAIRS_MAX;
-        // Publish before querying the peers. They may take seconds to respond, and meanwhile the store must not split a
-        // shard at a newly corrupt value.
+        // Send the list of corrupt values to the store before asking the peers for intact copies. The peers may take
+        // seconds to respond, and meanwhile the store must not split a shard at a newly corrupt value.
         if !is_busy {
             repairer.publish_corrupt_values().await?;
         }
@@ -265,13 +265,15 @@ impl Repairer {
                 if self.repair_from(&other_replies, value).await? {
                     return Ok(None);
                 }
-                // The shard may have moved to stores that this replica does not know about.
+                // Look up the shard's epoch in the route cache, because the shard may have moved to stores that this
+                // replica does not know about.
                 let routed = self.context.router.routes().find(&value.key).map(|route| route.shard.epoch);
                 let is_superseded = repair_state_from(&other_replies, owner.applied) == RepairState::Superseded
                     || has_newer_shard(routed, owner.shard.epoch, replies.iter().chain(&other_replies).flatten());
                 // A node that is still searching, or that did not respond, may have the last copy.
                 let is_undecided = other_replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
-                // This node may have the last copy too, if its disk merely fails to read it.
+                // This node's own copy may be the last good one too, if the disk only failed to read it. So confirm the
+                // corruption before giving the value up.
                 let engine = self.context.engine.clone();
                 let corrupt = value.clone();
                 if is_superseded {
@@ -415,13 +417,16 @@ fn repair_state_from(replies: &[Option<DiskReply>], own: u64) -> RepairState {
 }
 
 /// Returns whether the corrupt value is obsolete, because its key belongs to a shard that split or merged after this
-/// replica's epoch `own`. `routed` is the epoch of the key's cached route. Applied indexes cannot show this: after a
-/// shard was merged and then moved, no store has a replica of the old shard whose index could be compared.
+/// replica's epoch `own`. `routed` is the epoch of the key's cached route.
+///
+/// Comparing the applied indexes of the replicas cannot detect this case: after a shard was merged and then moved, no
+/// store has a replica of the old shard any longer.
 fn has_newer_shard<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iterator<Item = &'a DiskReply>) -> bool {
     // Compare only the range version. The route may belong to a neighbour that owned the key earlier and has had more
     // membership changes.
     let is_later = routed.is_some_and(|routed| routed.version > own.version);
-    // A split does not read values, so the new owner's copy may be corrupt too.
+    // A split hands keys to the new shard without reading their values, so it does not detect corruption, and the new
+    // shard may have the same corrupt value. Return true only if no store has replied that its copy is corrupt too.
     is_later && replies.all(|reply| *reply != DiskReply::CopyIsCorrupt)
 }
 
@@ -432,7 +437,7 @@ fn delete_lost_key(context: &Context, value: &CorruptValue) {
     let when = When::Version(version_of_corrupt_value(value).unwrap_or(u64::MAX));
     let router = context.router.clone();
     let write = Write { when, ..Write::plain(value.key.clone(), Edit::Remove) };
-    // Ignore the result, because the deletion is retried for as long as the value is listed.
+    // Ignore the result: the deletion is retried for as long as the value stays in the list of corrupt values.
     context.env.spawn("delete a lost key", async move { drop(router.send(Op::Write(write)).await) });
 }
 

@@ -40,8 +40,8 @@ const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
 /// makes the scrub yield when clients keep the disk or the CPU busy.
 const PAUSE_TO_WORK_RATIO: u32 = 19;
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-/// The scrub position is persisted only if the scrub of the next replica starts more than this far in the future. A
-/// scrub that advances faster repeats little work if a restart loses its position.
+/// The scrub's position is persisted only if the wait before the next replica is longer than this. With shorter waits
+/// the scrub advances quickly, so losing its position in a restart costs little time.
 const SAVE_POSITION_PAUSE_MIN: Duration = Duration::from_secs(10);
 /// The longest time that the scrub task sleeps before it checks its schedule again.
 const SLEEP_MAX: Duration = Duration::from_secs(600);
@@ -83,7 +83,8 @@ pub(crate) async fn run(
     let mut is_saved = saved.is_some();
     let mut position = saved.unwrap_or(ScrubPosition { from: Vec::new(), due: context.env.unix_time() + interval / 2 });
     loop {
-        // The clock may have been set back, or the interval lowered.
+        // Keep the next scrub at most one interval away, even if the wall clock was set back or the configured interval
+        // was lowered.
         position.due = position.due.min(context.env.unix_time() + interval);
         let wait = if interval.is_zero() { SLEEP_MAX } else { position.due.saturating_sub(context.env.unix_time()) };
         within(&context.env, wait.min(SLEEP_MAX), disk_state.wake_scrub.notified()).await;
@@ -147,7 +148,8 @@ impl Scrubber {
     async fn pause(&self, step_duration: Duration) {
         let DiskState { wake_scrub, is_verification_requested: must_verify, .. } = &*self.disk_state;
         within(&self.context.env, (step_duration * PAUSE_TO_WORK_RATIO).max(PAUSE_MIN), wake_scrub.notified()).await;
-        // Pass the notification on, so that the next wait returns immediately too.
+        // The wait above may have consumed the wake-up for a verification request. Notify again, so that the next wait
+        // returns immediately too.
         if must_verify.load(Ordering::Acquire) {
             wake_scrub.notify_one();
         }

@@ -44,7 +44,7 @@ const STEP_BYTES: u64 = 1 << 20;
 /// instead.
 type PeerNames = BTreeMap<String, String>;
 
-/// The result of putting a node's quarantined files back into use with [`take_back`].
+/// The result of putting a node's quarantined files back into use with [`restore_quarantined_files`].
 pub struct RestoredQuarantinedFiles {
     /// The id of the store that the data directory holds again.
     pub UnquarantineResult: StoreId,
@@ -53,7 +53,7 @@ pub struct RestoredQuarantinedFiles {
     pub displaced_files_pattern: String,
 }
 
-/// The reason why [`take_back`] did not put the quarantined files back into use.
+/// The reason why [`restore_quarantined_files`] did not put the quarantined files back into use.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeBackError {
     /// The files are missing, corrupt or outdated, or it cannot be shown that using them is safe.
@@ -112,8 +112,8 @@ pub async fn restore_quarantined_files(
     verify_all_rows(&engine, Scrub::for_store(&engine.view(), Vec::new())).map_err(not_intact)?;
     prophet.iter().try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_tables()))).map_err(not_intact)?;
     record.append_data_dir_version(&engine, prophet.as_ref());
-    // Start from the addresses in the quarantined `store.peers` file, because the address book is persisted a few
-    // seconds later and may be incomplete.
+    // Collect the peers' addresses from the quarantined `store.peers` file as well as from the address book. The
+    // address book is persisted a few seconds later than that file, so it may lack some peers.
     let addresses = files.quarantined_contacts(number).map(|contacts| contacts.addresses).unwrap_or_default();
     let mut known: PeerNames = addresses.into_iter().map(|address| (address.clone(), address)).collect();
     for store in address_book.stores.into_values() {
@@ -229,16 +229,16 @@ async fn query_peers(
         };
         evidence.peer_responses.push((name.clone(), response));
     }
-    // Stop here if the responses so far already forbid restoring this store. The next request identifies itself as the
-    // quarantined data directory, which should not contact the cluster needlessly.
+    // Stop here if the responses so far already forbid restoring this store. The requests below are sent under the
+    // identity of the quarantined data directory, and that identity should not be shown to the cluster needlessly.
     if evidence.reason_store_cannot_rejoin().is_some() {
         return Ok(());
     }
     let data_dir_client = OfflineClient::connect_as(env, config, own).await?;
     for (address, (_, response)) in known.keys().zip(&mut evidence.peer_responses) {
         if *response == PeerResponse::Pending {
-            // Without a response the node stays `Pending`, which forbids restoring the files, so the remaining nodes
-            // need not be asked.
+            // A peer that does not respond stays `Pending`. One such peer is enough to forbid restoring the quarantined
+            // files, so the remaining peers need not be asked.
             let Some(Response::DataDirVersion(version)) =
                 data_dir_client.call(address, Request::GetDataDirVersion).await
             else {

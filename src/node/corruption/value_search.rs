@@ -28,7 +28,8 @@ const REMEMBERED_VALUES_MAX: usize = 65_536;
 /// The number of bytes that a search reads at a time.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Where a value was found: the file, and the byte range of the part that follows the header in its [`ValueId`].
+/// Where a value was found: the value log file, and the value's byte range in it. The range excludes the row header
+/// that the [`ValueId`] already holds.
 type ValueLogLocation = (PathBuf, Range<u64>);
 
 /// The result of looking up a value in a value log.
@@ -54,7 +55,7 @@ pub(super) struct ValueLogSearcher(Arc<Mutex<ValueSearcherState>>);
 
 impl ValueLogSearcher {
     /// Looks up a value in the quarantined files. Returns the result of an earlier search, or starts a search and
-    /// returns [`ValueLookup::Undecided`].
+    /// returns [`ValueLookup::Inconclusive`].
     pub async fn look_up_quarantined(&self, env: &Platform, config: &Config, id: ValueId) -> ValueLookup {
         let Ok(paths) = CorruptionFiles::new(env, config).quarantined_value_logs() else {
             return ValueLookup::Inconclusive;
@@ -63,13 +64,13 @@ impl ValueLogSearcher {
     }
 
     /// Looks up a value in the live value log. Returns the result of an earlier search, or starts a search and returns
-    /// [`ValueLookup::Undecided`].
+    /// [`ValueLookup::Inconclusive`].
     pub async fn look_up_live(&self, env: &Platform, config: &Config, id: ValueId) -> ValueLookup {
         let path = config.dir_data.join(STORE_FILE).with_extension("values");
         let lookup = self.look_up_in(env, vec![path], id.clone()).await;
         if let ValueLookup::Found(_) = lookup {
-            // Do not cache the location, because the value may have moved since the search. The peer then rejects these
-            // bytes and retries.
+            // Forget the location of the value, because the value may have moved since the search. If it has, the
+            // requesting peer rejects the bytes and retries, which must start a new search.
             self.state().results.remove(&id);
         }
         lookup
@@ -122,7 +123,8 @@ impl ValueLogSearcher {
             for id in wanted {
                 match &found {
                     Ok(found) => state.results.insert(id.clone(), Some(found.get(&id).cloned())),
-                    // Forget the value, so that the peer's next request starts a new search.
+                    // The search failed. Forget that this value was requested, so that the next request for it starts a
+                    // new search.
                     Err(_) => state.results.remove(&id),
                 };
             }

@@ -23,7 +23,8 @@ impl SavedAddressBook {
         SavedAddressBook { write_lock: AsyncMutex::new(()), address_book: Mutex::new(address_book) }
     }
 
-    /// Returns the address book that was written last. The in-memory book may have grown during that write.
+    /// Returns the address book that was last written to disk. The node's in-memory address book may have gained
+    /// entries while that write was in progress.
     pub fn address_book(&self) -> MutexGuard<'_, AddressBook> {
         self.address_book.lock().expect("lock poisoned")
     }
@@ -67,8 +68,9 @@ fn persistable_part(mut address_book: AddressBook, own: Identity) -> AddressBook
     address_book
 }
 
-/// Returns this node's own raft and client addresses as recorded in `address_book`. A new store persists the book
-/// before its store id, so until then the lookup uses the node token.
+/// Returns this node's own raft and client addresses as recorded in `address_book`. A new store persists its address
+/// book before its store id. While `own` has no store id, the entry is therefore found by the node token, which
+/// identifies the data directory.
 pub(crate) fn saved_addresses(address_book: &AddressBook, own: Identity) -> Option<[String; 2]> {
     let is_own = |store: &&StoreInfo| if own.store.is_none() { store.node == own.node } else { store.id == own.store };
     address_book.stores.values().find(is_own).map(store_addresses)

@@ -13,8 +13,9 @@ const FILE_NAME: &str = "ballast";
 /// The maximum size of the ballast file, which is roughly the number of bytes that a node writes at startup.
 const BYTES_MAX: u64 = 128 << 20;
 
-/// The disk space in bytes that replaying the WAL at startup may need, for each row of a WAL segment's capacity. There
-/// are two segments, and each row may dirty one redb page. Another 50% covers everything else.
+/// The disk space in bytes to reserve for replaying the WAL at startup, per row that one WAL segment can hold. This is
+/// three redb pages: one for each of the two segments, since each row may dirty a page, and one as a margin for
+/// everything else.
 const REPLAY_BYTES_PER_ROW: u64 = 3 * 4096;
 /// The minimum row capacity of a WAL segment, no matter how little space is reserved.
 const SEGMENT_ROWS_MIN: u64 = 2048;
@@ -24,8 +25,8 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// The number of writes between two syncs. Syncing the whole file at once would stall every commit on this disk.
 const CHUNKS_PER_SYNC: u64 = 8;
 
-/// Returns the size of the ballast file in bytes. It shrinks with `reserve`, because a small reserve implies a small
-/// disk.
+/// Returns the size in bytes of the ballast file, which reserves disk space for the node's next start. It is at most a
+/// quarter of `reserve` (the disk reserve), because a small reserve implies a small disk.
 fn ballast_file_bytes(reserve: u64) -> u64 {
     BYTES_MAX.min(reserve / 4)
 }

@@ -139,8 +139,8 @@ impl DataDir {
             // Drop the cached routes. The restored replicas may be older than them, and a router never accepts an older
             // route than it has.
             address_book.routes.clear();
-            // Mark the restore name in the configuration as used. A new data directory has nothing to restore, and must
-            // not wait for that restore at its next start either.
+            // A new data directory has nothing to restore. Record the restore that the configuration names as already
+            // done, so that the node does not wait for it, now or at its next start.
             if record.as_ref().is_none_or(|record| record.store.is_none()) {
                 restores.used_restore_names.push(name.clone());
                 put_meta(env, &engine, RESTORE_KEY, encode(&restores)).await?;
@@ -162,8 +162,8 @@ impl DataDir {
         // followed by a crash, could make a stale copy look up to date.
         dir.raise_version();
         dir.save(env).await?;
-        // Raise the file format only after saving the record, so that a release which cannot read the format rejects
-        // the data directory by its cluster version.
+        // Upgrade the file format only after the node record, with its raised cluster version, is saved. An older
+        // release that cannot read the new format then rejects the data directory because of that cluster version.
         let engine = dir.engine.clone();
         let disk = env.shared_disk();
         let path = config.dir_data.join(STORE_FILE);
@@ -481,10 +481,13 @@ pub(crate) fn record_for_start(
         if !fencing_errors::is_incarnation_disowned(config, record.incarnation) {
             return Err(second_cluster_error(config, first, record.incarnation));
         }
-        // Use a placeholder, because the authoritative replica id is in Prophet's own file.
+        // Record the membership with a placeholder replica id. The real id is stored in Prophet's own file, which is
+        // authoritative.
         record.membership = Membership::Member(ReplicaId::NONE);
     }
-    // With `peers` the node still has a member's addresses, so it can continue as a member.
+    // Refuse to start if the data directory holds a Prophet member, but the configuration disables Prophet. The
+    // exception is a configuration with `peers`: the node then still has the addresses that a member needs, and
+    // continues as one.
     if matches!(record.membership, Membership::Member(_)) && !config.prophet.prophet_node && config.peers.is_empty() {
         return Err(NodeError::Start(format!(
             "prophet.prophet-node = false, but this data folder holds a Prophet member; it cannot be left out silently. \
@@ -538,9 +541,9 @@ mod tests {
         assert_matches!(record.membership, Membership::Member(_));
     }
 
-    /// A write batch that only records the peers' batch counts is left out of the count that this node announces, or
-    /// idle nodes would keep each other writing. The next batch must be announced, or a copy of the data directory that
-    /// lacks it would not be detected as stale.
+    /// A node announces to its peers how many write batches it has committed. A batch that only records the peers'
+    /// counts is hidden from that number, or idle nodes would keep each other writing. The next ordinary batch must be
+    /// announced, or a copy of the data directory that lacks it would not be detected as stale.
     #[test]
     fn hidden_batches_are_announced_only_with_the_next_one() {
         let batches = Arc::new(std::sync::atomic::AtomicU64::new(10));

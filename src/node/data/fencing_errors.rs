@@ -91,7 +91,7 @@ pub(crate) fn describe_ignored(name: &str, reason: IgnoreReason) -> String {
 /// Appends a warning to an `error` that advises restarting with an empty data directory, if this node's configuration
 /// names no cluster to join. Following the advice would then bootstrap a second cluster.
 pub(crate) fn add_bootstrap_warning(config: &Config, error: NodeError) -> NodeError {
-    // No separate check of `peers` is needed, because other peers imply join addresses.
+    // There is no need to check the `peers` setting too: if it names other nodes, they appear in `join_addresses`.
     let would_bootstrap = config.prophet.prophet_node
         && config.join_addresses().is_empty()
         && config.prophet.embed_etcd.initial_cluster_state != "existing";

@@ -216,8 +216,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             .into_iter()
             .chain(throttle_recheck_at)
             .fold(self.next_tick, Instant::min);
-        // The entries and rows of a ready cycle must fit into a WAL segment, together with those of the preceding
-        // cycles.
+        // Limit the input of this ready cycle to a fraction of a WAL segment. The entries and rows that it writes must
+        // fit into the segment together with those of the preceding cycles.
         let room = self.engine.segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
         let bytes_max = BYTES_PER_CYCLE.get().min(room.max(BYTES_PER_CYCLE_MIN));
         while count < INPUTS_PER_CYCLE.get() && bytes < bytes_max {
@@ -301,7 +301,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             self.last_flushing_at = now;
         }
         let Some(began) = self.syncs.in_flight_since().filter(|began| now.since(*began) >= tick) else { return false };
-        // The flush may have finished by now, while this sync is still queued behind its last write.
+        // Check whether a flush was writing at any time since this sync began. Even if that flush has finished, the
+        // sync may still be queued on the disk behind its last write.
         let waits_for_flush = self.last_flushing_at >= began;
         if waits_for_flush {
             self.slow_sync_tolerated_until = now + tick;
@@ -332,7 +333,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
 
     /// Runs one ready cycle: collects the state machine's writes, commits or stages them, and sends its messages.
     async fn run_cycle(&mut self) -> Result<(), EngineError> {
-        // The state machine reads rows on this thread, and a read can hang on the disk just like a commit.
+        // Let the disk watchdog time the whole cycle, not only the commit. The state machine reads rows on this thread,
+        // and a read can hang on the disk too.
         let watchdog = self.setup.watchdog.clone();
         let _guard = watchdog.begin_cycle();
         let mut batch = Batch::new(self.view.take().unwrap_or_else(|| self.engine.view()));

@@ -59,8 +59,9 @@ impl Admin {
             self.router.require_writable()?;
         }
         let command = self.router.send_prophet_command(ProphetRequest::Admin(request));
-        // Audit this as a repeated request, so that the console's timeline shows one event. If one store is refused,
-        // `ctl recover` sends the request again for all its stores, including those that had succeeded.
+        // Audit a request that declares a store lost as one that may be repeated, so that the console's timeline shows
+        // a single event for it. `ctl recover` sends one such request per store, and if any is refused, it resends all
+        // of them, including those that had succeeded.
         if matches!(request, AdminRequest::GiveUp(_)) {
             self.audit_repeated(&request, &describe_command(request));
             return command.await;

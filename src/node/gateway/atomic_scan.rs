@@ -138,7 +138,7 @@ impl ScanRounds {
         } {
             let (CollectedPage { range, .. }, rows) = first.get();
             if !range.overlaps(&request.range) {
-                // The next reusable page belongs to a later range of the scan.
+                // The next page that can be reused from an earlier read lies beyond the requested range.
                 return None;
             }
             if order.start_position(range) != order.start_position(&request.range) {
@@ -241,8 +241,9 @@ impl Gateway {
             let part = match rounds.take_unchanged_part(&mut request) {
                 Some(part) => part,
                 None => {
-                    // The first page needs no revision if it turns out to be the only one, because a single atomic page
-                    // is not checked for changes.
+                    // A page's revision is needed only to check later that the page is unchanged. That check is skipped
+                    // if the whole scan is one atomic page, so the first page does not spend an extra request on its
+                    // revision.
                     let is_optional = is_first_round && parts.is_empty();
                     let revision_need =
                         if is_optional { RevisionRequirement::IfNoExtraRequest } else { RevisionRequirement::Needed };

@@ -38,7 +38,7 @@ impl Gateway {
     }
 
     /// Runs `program` in a single attempt, and returns the results of the completed steps, which are none after a
-    /// conflict or a failed condition. With `is_stepwise`, each step is a separate write, and the shard may stop after
+    /// conflict or a failed condition. With `runs_writes_one_by_one`, each step is a separate write, and the shard may stop after
     /// any of them.
     pub async fn write_once(&self, program: Program, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
         let txn = self.transactions.prepare(program, None, CommitSizeLimit::SingleAttempt, |program, uses| {

@@ -170,7 +170,8 @@ impl Gateway {
                 return Ok((page?, Some(snapshot)));
             }
             self.snapshots.release_snapshot(snapshot);
-            // Report any failure as transient. The caller did not supply the snapshot, so its request is not at fault.
+            // Report any failure as transient. This function took the snapshot itself, so a failure to read it is not
+            // the fault of the caller's request.
             page.map(|page| (page, None)).map_err(|error| {
                 if error.is_transient() { error } else { Error::new(Cause::Unavailable, error.to_string()) }
             })

@@ -19,10 +19,10 @@ use crate::{
 /// How long a metadata export waits for Prophet before it falls back to this node's cached users and settings.
 const PROPHET_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Number of generations by which a restored cluster's key versions start above those in its backup, so that it reuses
-/// no version of the source cluster. The generation is the high part of a key's version, and each recovery from quorum
-/// loss increments it. The source cluster may have gone through recoveries since the backup, or may do so in the
-/// future.
+/// The number of generations that a restore adds to the generation in its backup, so that the restored cluster reuses
+/// no key version of the source cluster. The generation is the high part of a key's version, and each recovery from
+/// quorum loss increments it. The margin allows for recoveries that the source cluster has gone through since the
+/// backup, or will go through later.
 const RESTORE_VERSION_GENERATION_GAP: u64 = 16;
 
 /// A gateway whose caller has permission to make backups.
@@ -135,8 +135,8 @@ impl Exporter {
         }
         self.audit(&format!("skip the versions of generation {generation}, for a restore"));
         self.router.raise_generation(generation + RESTORE_VERSION_GENERATION_GAP).await?;
-        // Refresh this node's copy of the policy (users and settings), so that the change survives a recovery of
-        // Prophet.
+        // Refresh this node's copy of the users and cluster settings, which include the new generation. If Prophet
+        // loses its quorum, the generation can then be recovered from that copy.
         self.access.users_stale.notify_one();
         Ok(())
     }

@@ -32,7 +32,8 @@ impl Gateway {
 /// Returns the part of a shard's `range` around `key` that a route hint may reveal to `caller`.
 fn visible_range(caller: &Caller, range: KeyRange, key: &[u8]) -> Option<KeyRange> {
     let mut part = caller.readable_ranges(range).ok()?.into_iter().find(|part| part.contains(key))?;
-    // Truncate a boundary inside the etcd layer's range, because it would reveal a key name.
+    // If the shard's end key lies in the etcd layer's reserved range, cut it down to the reserved prefix. The rest
+    // would reveal the name of an etcd key.
     if is_reserved_key(&part.end) {
         part.end.truncate(RESERVED.len());
     }

@@ -7,7 +7,8 @@ use matrixkv_env::within;
 use super::Gateway;
 use crate::access::{Caller, Token};
 
-/// Timeout for asking Prophet whether the cluster has users. If it has, this node waits as long again to receive them.
+/// Timeout for asking Prophet whether the cluster has users. If there are users, the same timeout applies again to
+/// waiting until this node has received them.
 const USERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a login checks whether this node has received the users.
 const USERS_POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -146,7 +146,7 @@ pub enum Overloaded {
     /// The node's limit, given here, is reached.
     #[error("overloaded: {0} requests are in flight (limits.requests-in-flight-max)")]
     NodeLimitReached(usize),
-    /// The limit for the caller's address, given here, is reached.
+    /// The caller's address has reached its limit of requests in flight. Holds that limit.
     #[error("overloaded: {0} requests from this address are in flight (limits.requests-per-client-max)")]
     Client(usize),
 }
@@ -190,8 +190,8 @@ impl Gateway {
 
     /// Returns a gateway for a connection from `address`, which shares that address's limits.
     pub fn for_client(&self, address: &str) -> Gateway {
-        // The HTTP and Redis ports each allow `connections_max` connections. Keep up to twice as many client addresses
-        // as both ports together can have connected.
+        // Size the table of client addresses. The HTTP and Redis ports each allow `connections_max` connections, so at
+        // most twice that many addresses are connected at once. The table holds twice as many again.
         Gateway { client: self.clients.get_or_insert(address, 4 * self.limits.connections_max), ..self.clone() }
     }
 

@@ -36,8 +36,8 @@ impl Gateway {
                 Error::new(Cause::Unavailable, "timed out reserving the key range for the etcd API")
             })??;
         }
-        // Check again even if a scan found keys: another node may have reserved the range first, and the keys then
-        // belong to the etcd layer.
+        // Check again whether the range is reserved, even if the attempt above found existing keys in it. Another node
+        // may have reserved the range first, and those keys then belong to the etcd layer.
         if self.router.is_etcd_range_reserved().await? {
             return Ok(());
         }
@@ -58,7 +58,8 @@ impl Gateway {
             return self.router.send(matrixkv_base::wire::Op::set(key, value)).await.map(drop)
         );
         let locked = self.lock_etcd_row(key.clone()).await?;
-        // Start the scan after the locked row, or it would wait for this transaction's own lock.
+        // Start the scan for existing keys after the row that was just locked. Otherwise the scan would wait for this
+        // transaction's own lock.
         if locked.observed()[&key].found.is_none() && self.has_no_keys_from(KeyRange::of_key(RESERVED).end).await? {
             locked.commit(BTreeMap::from([(key, Change::Put(value, Ttl::Forever))])).await?;
         }

@@ -82,9 +82,10 @@ impl Gateway {
                     let description = "write rows of the etcd layer";
                     self.audit_repeated(&description, description);
                 } else {
-                    // Read from storage whether the range is reserved, bypassing the cache. If a recovery has lost the
-                    // row that marks the reservation, this read restores it. Administrative commands start with a read,
-                    // so they all get this repair.
+                    // Read from storage whether the etcd layer's key range is reserved, bypassing the cache. If a
+                    // recovery from quorum loss has lost the row that marks the reservation, this read writes it again.
+                    // Every administrative command starts with a read, so the row is back before the command writes
+                    // anything.
                     if self.router.read_is_etcd_range_reserved().await? {
                         self.wait_for_keyspace_repair().await?;
                     }

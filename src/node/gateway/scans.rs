@@ -105,9 +105,9 @@ impl Gateway {
         let Some(first) = order.next(&mut ranges) else {
             return Ok(ScanPage::default());
         };
-        // When a descending scan has finished this range, it reports the range's start as `next`, although the end of
-        // the following range would also work. Each range is one of the user's key prefixes, so its start is usually
-        // valid text, whereas its end often is not.
+        // Remember the start of this range. Once a descending scan has finished the range, it reports this key as the
+        // position of the next page. The end of the following range would work too, but is often not valid text. A
+        // range's start usually is, because each range is one of the user's key prefixes.
         let start = Bytes::from(first.start.clone());
         let subject = KeyAndSize(start.clone(), 0);
         let origin = self.origin();

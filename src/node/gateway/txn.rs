@@ -165,8 +165,9 @@ impl Gateway {
         Ok(LockedKeys { gateway: self.clone(), locks })
     }
 
-    /// Compare-and-swap: applies the write if its key still has the `version` that it had at `revision`, and returns
-    /// whether it did. If the response is lost, the next leader can report the outcome.
+    /// Compare-and-swap: applies the write if its key still has `version`, and returns whether it did. `revision` is
+    /// the shard's revision at which the caller read that version. Unlike a plain write, this one has a transaction id,
+    /// so its outcome can be looked up if the response is lost, even after a leader change.
     pub async fn compare_and_swap(
         &self,
         version: Option<u64>,

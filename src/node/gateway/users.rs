@@ -112,7 +112,8 @@ impl Admin {
     /// Rejects a change that would implicitly add `user` to a shared etcd keyspace, or remove it from one.
     async fn check_keyspace(&self, user: &User) -> Result<(), Error> {
         if user.prefixes_apply {
-            // An older build ignores this flag, and would grant the user the whole keyspace.
+            // An older build ignores `prefixes_apply`, and would grant the user the whole keyspace instead of only its
+            // prefixes. So require that all nodes have been upgraded.
             return self.router.require_version(ClusterVersion::SAFE_DEFAULTS);
         }
         if user.keyspace.is_some() {

@@ -43,7 +43,8 @@ impl Viewer {
     /// Returns the cluster's status from Prophet, or the last known status if Prophet does not respond in time.
     pub async fn cluster_status(&self) -> ClusterStatus {
         let mut status = self.0.router.status().await;
-        // Recompute the counts of dead stores from the routes. The counts in their last heartbeats would never change.
+        // Recompute the shard and leader counts of dead stores from the routes. The counts in their last heartbeats
+        // would never change.
         for store in &mut status.stores {
             // Ping a draining store directly, because a drain can finish before Prophet notices the missing heartbeats.
             let is_drained_dead = store.state == StoreState::Draining && self.0.router.is_silent(store.id);

@@ -172,7 +172,9 @@ impl Dispatcher {
         if sender.identity.node == self.seal.own_node_token && matches!(via, ReplyPath::Accepted(_)) && self.seal.rejects_other_nodes() {
             return self.refuse(&via, body, SEALED_MESSAGE);
         }
-        // Deduplication tracks a limited number of senders, and nodes without a store could use up those slots.
+        // The requests listed here must be deduplicated, and are rejected if the sending node has no store yet.
+        // Deduplication tracks a limited number of senders, and nodes without a store could otherwise use up those
+        // slots.
         let needs_dedup = || {
             matches!(
                 body,
@@ -435,7 +437,8 @@ impl Dispatcher {
                 }
             }
             (Channel::Client, Request::AcquireSharedSnapshot(needed)) => {
-                // A duplicate would count as another reader, which never releases the shared snapshot.
+                // Ignore a duplicate of this request. It would register a second reader of the shared snapshot, and
+                // nobody would ever release that reader.
                 if self.is_new(&sender) {
                     let context = self.context.clone();
                     let snapshots = self.consistent_snapshots.clone();
@@ -447,7 +450,8 @@ impl Dispatcher {
                 }
             }
             (Channel::Client, Request::ReleaseSharedSnapshot(snapshot)) => {
-                // A duplicate would release the shared snapshot while another reader still uses it.
+                // Ignore a duplicate of this request. It would decrement the reader count twice, and so release the
+                // shared snapshot while another reader still uses it.
                 if self.is_new(&sender) {
                     self.consistent_snapshots.release_shared_snapshot(snapshot);
                     self.context.network.reply(
@@ -554,7 +558,8 @@ impl Dispatcher {
             Request::Prophet(request) => self.queue_in_prophet(ReplyTo::Local(reply), self.seal.own_node_token, request),
             Request::RelayedProphet { node, request } => self.queue_in_prophet(ReplyTo::Local(reply), node, request),
             Request::Join(_) => unreachable!("requests to join go to the peer addresses of members"),
-            // A relayed ping can address the relaying node itself, if a host name resolves to the wrong node.
+            // This node can end up pinging itself: it relays a ping to a host name, and that name wrongly resolves to
+            // this node.
             Request::Ping => drop(reply.send(self.context.router.ping_response())),
             Request::Forward(_) => unreachable!("a node never relays a request through itself"),
             Request::Etcd(_)

@@ -91,8 +91,8 @@ impl FencingGate {
         let mut deliverable = Vec::new();
         if decision.is_admitted {
             deliverable = self.held.release(now, &from);
-            // Run each released message through fencing again, since each advances the recorded version of the sender's
-            // data directory.
+            // The sender has now been admitted, so pass each message that was held back through the fencing check
+            // again. Each of them advances the recorded version of the sender's data directory.
             deliverable.retain(|held| self.step(now, held).disposition == Disposition::Deliver);
             if !from.store.is_none() {
                 self.issuers.record_peer(TokenIssuer::new(from.node, from.incarnation));
@@ -130,10 +130,10 @@ fn caller(sender: &EnvelopeSender) -> Caller {
 fn caller_status(address_book: &AddressBook, own: &Identity, from: &Identity) -> CallerStatus {
     let has_address = address_book.stores.get(&from.store).is_some_and(|store| store.node == from.node);
     let is_member = address_book.members.iter().any(|member| member.node == from.node);
-    // A data directory that was copied before it registered knows no peers and has no keys to lose, so it treats every
-    // sender as known.
+    // A node without a store id treats every sender as listed. Its data directory may be a copy that was made before
+    // the node registered, which knows no peers and has no keys to lose.
     let is_listed = is_member || has_address && !address_book.unconfirmed.contains(&from.store) || own.store.is_none();
-    // A sender without a cluster id could belong to any cluster.
+    // Never treat a sender without a cluster id as known, because it could belong to any cluster.
     let is_known = is_listed && !from.cluster.is_none();
     CallerStatus { is_removed_or_lost: is_sender_removed_or_lost(address_book, from), is_known }
 }
@@ -240,7 +240,8 @@ mod tests {
         assert!(is_known(&address_book, identity(2)));
         assert!(!is_known(&address_book, Identity { cluster: ClusterId::NONE, ..identity(2) }));
 
-        // A copy of the cluster assigns the same store ids to different data directories.
+        // A peer announces the same store id with a different data directory, as a node from a copy of the cluster
+        // would. That must not make the data directory known.
         address_book.update_from_peer(vec![StoreInfo { node: NodeToken(3), incarnation: Incarnation(9), ..store }]);
         assert!(!is_known(&address_book, Identity { node: NodeToken(3), ..identity(2) }));
     }

@@ -106,7 +106,7 @@ pub(crate) struct PendingAddressChange {
 }
 
 /// Restricts the addresses that this node may dial if it has moved to new addresses, at this start or an earlier one.
-/// If the addresses changed at this start, returns a [`PendingMove`] on which the caller must call `decide`. Must run
+/// If the addresses changed at this start, returns a [`PendingAddressChange`] on which the caller must call `decide`. Must run
 /// before any task dials another node.
 pub(crate) async fn restrict_if_moved(
     context: &Context,
@@ -117,8 +117,8 @@ pub(crate) async fn restrict_if_moved(
         context.engine.view().get(Table::Meta, ALLOW_LIST_ROW)?.map(|row| decode(&row)).transpose()?;
     let (old, previous_allow_list) = row.map(|row| (row.own, row.allowed)).unzip();
     let old = old.or_else(|| saved_addresses(&context.address_book(), context.identity.get()));
-    // The node counts as moved only if both its raft and its client address changed. A copy that shared an address with
-    // its original could not run alongside it.
+    // The node counts as moved only if both its raft and its client address changed. The danger is a copy of a data
+    // directory that runs alongside its original, which is impossible if the two share an address.
     let has_moved = match old {
         Some(old) => old.iter().zip(own_addresses(&context.config)).all(|(old, new)| *old != new),
         None => has_member_moved(context, data_dir).await?,
@@ -131,8 +131,9 @@ pub(crate) async fn restrict_if_moved(
     Ok(Some(PendingAddressChange { previous_allow_list }))
 }
 
-/// Returns whether this node's addresses as a Prophet member have changed. This check is needed because a member
-/// persists the other members' addresses before its store has registered.
+/// Returns whether this node's configured Prophet addresses differ from those in its persisted member record. Checking
+/// the store's addresses is not enough, because a Prophet member persists the other members' addresses before its store
+/// has registered.
 async fn has_member_moved(context: &Context, data_dir: &SharedDataDir) -> Result<bool, EngineError> {
     let config = &context.config;
     let node = context.identity.get().node;
@@ -230,7 +231,8 @@ async fn known_members(context: &Context, data_dir: &SharedDataDir) -> Result<Ve
 async fn node_at(context: &Context, member: &MemberInfo) -> Option<NodeToken> {
     let status = fetch_bootstrap_status(&context.env, &member.client_url, RESPONSE_TIMEOUT).await.ok()?;
     let own = context.identity.get();
-    // The old address may be an alias of this very process.
+    // The member's old client URL may still lead to this very process, under another name. Do not count that as a
+    // running original.
     let is_this_process = (status.node, status.incarnation) == (own.node.0, own.incarnation.0);
     (status.cluster_id == own.cluster.0 && !is_this_process).then_some(NodeToken(status.node))
 }
@@ -269,8 +271,8 @@ pub(crate) fn allow_addresses_in_message(allowed: &AllowList, sender: &Identity,
                 }
                 _ => return,
             };
-            // Heartbeat times are never persisted, so a store that has one has been seen since this node moved to its
-            // new addresses.
+            // Allow only the stores that have a heartbeat age. Prophet never persists heartbeat times, so such a store
+            // has sent a heartbeat since this node moved to its new addresses.
             allowed.add(stores.iter().filter(|store| store.heartbeat_age_ms.is_some()).flat_map(store_addresses));
         }
         _ => {}
@@ -295,15 +297,16 @@ pub(crate) fn without_old_addresses(context: &Context, mut discovery: Discovered
     discovery
 }
 
-/// Tells a joining or registering node to keep an allow-list too, if this node has one. Must be called before sending
-/// the response, from which that node learns addresses.
+/// If this node has an allow-list (the addresses that it may dial), tells a joining or registering node to keep one
+/// too. Must be called before responding to that node, because it learns new addresses from the response.
 pub(crate) fn propagate_allow_list(context: &Context, via: &ReplyPath) {
     if context.network.allow_list().is_set() {
         context.network.reply(via, Body::RequestAddresses);
     }
 }
 
-/// Restricts the addresses that this node may dial when a member has asked for that with [`propagate_allow_list`].
+/// Handles a Prophet member's request, sent by [`propagate_allow_list`], to restrict the addresses that this node may
+/// dial. Does nothing if this node already has an allow-list.
 pub(crate) fn inherit_allow_list(
     context: &Arc<Context>,
     via: &ReplyPath,
@@ -378,8 +381,8 @@ pub(crate) async fn maintain_allow_list(
     Ok(())
 }
 
-/// Fetches the member lists from the allowed client URLs, and allows the members in them. Otherwise two followers would
-/// never learn each other's addresses.
+/// Fetches the list of Prophet's members from each client URL that this node may dial, and adds the members' addresses
+/// to the allow-list. Otherwise two followers would never learn each other's addresses.
 async fn discover_members(context: &Context, address_book: &AddressBook) {
     let allowed = context.network.allow_list();
     let known = address_book.members.iter().map(|member| &member.client_url);

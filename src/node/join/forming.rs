@@ -23,7 +23,7 @@ use crate::{
 /// The delay between two checks of the cluster's replication.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The reason for rejecting writes that a node gives until it has joined its cluster.
+/// The reason that a node gives for rejecting writes while it has not joined its cluster yet.
 pub(crate) const NOT_JOINED_REASON: &str = "this node has not joined it yet";
 
 /// Waits until the cluster is replicated or a peer reports that it once was, and then starts accepting writes.

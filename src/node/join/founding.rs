@@ -35,8 +35,8 @@ use crate::{
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between two rounds of join requests.
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// After a store of an existing cluster has contacted this node, the cluster's Prophet members will connect within this
-/// time too. It is twice the longest delay between two connection attempts.
+/// The time within which the Prophet members of an existing cluster are expected to connect to this node, once a store
+/// of that cluster has done so. It is twice the longest delay between two connection attempts.
 const MEMBER_CONTACT_MARGIN: Duration = Duration::from_secs(2);
 
 /// The result of one round of join requests.
@@ -60,8 +60,9 @@ impl ProphetTask {
         let mut logged = String::new();
         let mut members = config.join_addresses();
         let mut poller = peer_list::PeerPoller::new();
-        // Once a member has contacted this node, the decision to join is final. Prophet removes a lost member before
-        // its node can rejoin, and the contacts stop at that point.
+        // Once a Prophet member has contacted this node, the decision to join that cluster is final, even if the
+        // contacts stop. They do stop when this node is a lost member, because Prophet removes such a member before its
+        // node can rejoin.
         let mut was_contacted = false;
         loop {
             let decision = if peer_list::has_other_peers(config) && !was_contacted {

@@ -93,7 +93,8 @@ impl PeerPoller {
 
     fn adapt_timeout(&mut self, took: Duration, responses: &[PeerPollResult]) {
         if responses.iter().flatten().any(has_cluster) {
-            // Reset the timeout. One peer with a cluster is enough to join, and a dead peer must not delay that.
+            // Reset the timeout to its minimum. One peer that already has a cluster is enough for this node to join, so
+            // it should not wait long for a dead peer.
             self.timeout = RESPONSE_TIMEOUT_MIN;
         } else if took >= self.timeout {
             self.timeout = RESPONSE_TIMEOUT_MAX.min(self.timeout * 2);

@@ -118,8 +118,8 @@ impl ProphetTask {
             let Some(exit) = prophet.exit_reason() else { return Ok(()) };
             self.context.metrics.set_cluster_health(None);
             self.publish_other_members(&prophet);
-            // Persist nothing until the node has rejoined. After a crash, the old replica is told again that it was
-            // replaced.
+            // A replaced member persists nothing about its exit before it has rejoined. If the node crashes in between,
+            // it restarts with its old replica, and the other members tell it again that it was replaced.
             let is_member = exit == MemberExit::Replaced && self.rejoin(&engine, &mut inbox).await?;
             if !is_member {
                 self.refuse_queued(inbox);

@@ -114,8 +114,9 @@ impl PeerObservations {
         responses.retain(|peer| own.peers.contains(&peer.host) && peer.host != own.host);
         let all: Vec<_> = responses.iter().chain([own]).collect();
         let has_all = own.peers.iter().all(|host| all.iter().any(|peer| peer.host == *host && peer.peers == own.peers));
-        // The first host in `peers` bootstraps the cluster. It may have reported no cluster just before it did so, so
-        // it counts as having lost its data directory only if an earlier poll already saw a cluster.
+        // Check whether the first host in `peers`, which bootstraps the cluster, reports that it has no cluster. That
+        // is normal just before it bootstraps, so it counts as having lost its data directory only if an earlier poll
+        // already saw a cluster.
         let is_empty = responses.iter().any(|peer| peer.host == own.peers[0] && peer.cluster_id == 0)
             || own.host == own.peers[0] && own.cluster_id == 0;
         if all.iter().any(|peer| peer.takes_writes || peer.had_cluster) {
@@ -133,7 +134,8 @@ impl PeerObservations {
     }
 
     fn other_clusters(&self, own: &BootstrapStatus) -> Option<OtherClusters> {
-        // Report nothing on a node without a cluster, where the Prophet client already explains why it joins none.
+        // Report nothing if this node belongs to no cluster yet. In that case its Prophet client already explains why
+        // it has not joined one.
         let is_other = |peer: &&BootstrapStatus| own.cluster_id != 0 && ![0, own.cluster_id].contains(&peer.cluster_id);
         let hosts: Vec<_> = self.last_responses.values().filter(is_other).map(|peer| peer.host.as_str()).collect();
         (!hosts.is_empty()).then(|| OtherClusters {

@@ -139,19 +139,21 @@ async fn verify_data_dir_with_peer(
             let _ = first_try.send(()).await;
         }
         if let Ok(Response::DataDirVersion(_)) = response {
-            // Wait before letting the peer record this version. Another store may still report that this data directory
-            // is a stale copy, and the peer would then reject the original.
+            // Wait until the startup checks have passed before asking the peer to record this data directory's version.
+            // Another store may still report that this directory is a stale copy. A peer that had recorded the copy's
+            // version would then reject the original directory.
             may_start.raised().await;
             let is_recorded = rpc.call(Channel::Client, &address, Request::RecordDataDirVersion, timeout).await.is_ok();
-            // Retry if the wrong node responded, because the intended one may be the only node that knows a later
-            // version.
+            // Retry if a different node answered at this address. The node that was meant may be the only one that has
+            // seen a later version of this data directory, which would show that it is a stale copy.
             if is_recorded && !peers.reaches_wrong_node(&context.address_book(), Channel::Client, &address) {
                 return;
             }
         }
         env.sleep(env.rng().jitter(backoff.next_delay())).await;
-        // Stop once the address has left the address book. If this node is a copy, a store of the original cluster runs
-        // at that address, and the restriction that keeps this node from dialling it is about to be lifted.
+        // Stop retrying once the peer's address has left the address book. If this node runs on a copy of another
+        // cluster's data, that address belongs to a store of the original cluster. This node must not contact it, and
+        // the allow-list that prevents that is about to be lifted.
         if context.address_book().nodes_at(Channel::Client, &address).next().is_none() {
             return;
         }

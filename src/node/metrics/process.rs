@@ -47,8 +47,8 @@ pub(super) struct ProcessGauges {
     memory_limit: Gauge,
     time_since_prophet_contact: Gauge<f64, AtomicU64>,
     round_trips: Family<PeerLabel, Gauge<f64, AtomicU64>>,
-    /// Held from [`Self::set`] until the metrics are encoded. Otherwise a scrape could miss peers while a concurrent
-    /// one replaces them.
+    /// Serializes scrapes: it is held from [`Self::set`] until the metrics are encoded. Otherwise a scrape could miss
+    /// the round-trip gauges of some peers while a concurrent scrape is replacing them.
     pub scrape_lock: Mutex<()>,
 }
 

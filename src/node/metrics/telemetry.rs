@@ -128,7 +128,7 @@ impl Telemetry {
         }
     }
 
-    /// Records an administrator's command on the timeline, unless it is a retry of one that [`Self::close_command`] has
+    /// Records an administrator's command on the timeline, unless it is a retry of one that [`Self::mark_command_finished`] has
     /// not finished yet. A tool retries a command until the cluster can execute it, and those retries would displace
     /// all other commands.
     pub fn record_command_start(&self, at: Instant, text: &str) {
@@ -280,7 +280,7 @@ impl Telemetry {
         }
     }
 
-    /// Returns the Unix time in milliseconds at which the records' monotonic clock was zero.
+    /// Returns the offset that converts the monotonic timestamp of a telemetry record to Unix time, in milliseconds.
     pub fn epoch_ms(&self) -> i64 {
         self.lock().epoch_ms
     }
@@ -355,7 +355,8 @@ impl TelemetryState {
         let own = self.own_run_id;
         self.runs.retain(|id, run| {
             run.records.retain(|record| dropped.get(&kind_of(record)).is_none_or(|until| record.at > *until));
-            // Release spare capacity, since the buffer of a dead node may be kept for a single event.
+            // Release the buffer's spare capacity. The buffer of a dead node receives no more records, but may be kept
+            // for the sake of a single event.
             run.records.shrink_to(2 * run.records.len());
             !run.records.is_empty() || own == Some(*id)
         });

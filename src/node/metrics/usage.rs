@@ -132,8 +132,8 @@ impl UsageTracker {
         } else {
             (number / UNSAMPLED_REQUESTS_PER_PERIOD + 1).min(SAMPLING_STRIDE_MAX)
         };
-        // Sample by a hash of the number. Taking every n-th request would always miss some of the clients that strictly
-        // alternate.
+        // Choose the requests to sample by a hash of their sequence number. Simply taking every n-th request would
+        // never see some clients if several of them take strict turns.
         if (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32).is_multiple_of(stride) {
             // Look up the shard before locking the counts: it takes the router's lock, which must not wait for this
             // one.

@@ -36,7 +36,8 @@ pub(crate) async fn watch(router: Router) {
 
 /// Resolves once a client request or a test read of some shard succeeds.
 async fn wait_for_service(router: &Router) {
-    // Overlap the reads, so that a lost one causes no delay. The timeout bounds how many are in flight.
+    // Start each test read without waiting for the earlier ones, so that a read that gets no response delays nothing.
+    // Each read times out after `READ_TIMEOUT`, which bounds how many are in flight.
     let mut reads = FuturesUnordered::new();
     while !router.node_status().take_has_recent_success() {
         reads.push(within(router.env(), READ_TIMEOUT, router.can_read_some_shard()));

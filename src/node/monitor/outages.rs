@@ -27,8 +27,8 @@ pub(super) async fn watch(context: Arc<Context>) {
         env.sleep(CHECK_INTERVAL).await;
         let now = env.now();
         let was_troubled = troubled_since.is_some();
-        // A shard that has no replica left is noticed only by the health survey of Prophet's leader, which updates the
-        // metrics.
+        // Check the metrics as well as the local replicas. A shard that has no replica left is noticed only by the
+        // health survey of Prophet's leader, which records it in the metrics.
         let is_troubled = context.router.has_voter_without_leader() || context.metrics.has_unavailable_shards();
         troubled_since = is_troubled.then(|| troubled_since.unwrap_or(now));
         let is_due = match log.is_ongoing() {

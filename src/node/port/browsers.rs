@@ -109,9 +109,9 @@ fn is_cross_site(request: &Parts) -> bool {
         let follows_link = is_read && is_console && text(FETCH_DESTINATION).is_none_or(|kind| kind == "document");
         return !matches!(site, "same-origin" | "none") && !follows_link;
     }
-    // Over plain HTTP a browser sends only `Origin`, and a proxy may have rewritten the `Host` that it is compared
-    // with. Only writes need the check: the browser hides the response to a cross-origin read, and a preflight is
-    // rejected with 405 anyway.
+    // Over plain HTTP, the only sign of a cross-origin request is an `Origin` header that differs from `Host`. That
+    // test can be wrong, because a proxy may rewrite `Host`, so apply it only to writes. Other requests do not need it:
+    // the browser hides the response to a cross-origin read, and a preflight is rejected with 405 anyway.
     let may_write = !is_read && request.method != Method::OPTIONS;
     let is_other_host = |origin: &str| origin.split_once("://").map(|(_, host)| host) != text(header::HOST);
     may_write && text(header::ORIGIN).is_some_and(is_other_host) && !request.headers.contains_key(SAME_ORIGIN)

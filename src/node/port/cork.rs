@@ -38,7 +38,8 @@ impl CorkedSocket {
     pub async fn drive(&self, mut connection: Pin<&mut impl Future>) {
         poll_fn(|context| {
             let has_ended = connection.as_mut().poll(context).is_ready();
-            // A pending flush needs no handling: it wakes this task, just as the connection's own writes do.
+            // A flush that returns `Pending` needs no special handling: the socket wakes this task when it is writable
+            // again, as it does for the connection's own writes.
             let has_failed = matches!(Pin::new(&mut *self.lock()).poll_flush(context), Poll::Ready(Err(_)));
             if has_ended || has_failed { Poll::Ready(()) } else { Poll::Pending }
         })

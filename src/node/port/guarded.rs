@@ -98,7 +98,7 @@ pub struct GuardedStream {
     /// How long a partial request may make no progress: `limits.header-timeout`.
     stall_timeout: Duration,
     /// The timer that fires if the current request stops arriving, and the request's progress when the timer was
-    /// started, in units of [`PROGRESS_BYTES`].
+    /// started, in units of [`TIMEOUT_RESET_BYTES`].
     stall_timer: Option<(usize, BoxFuture<'static, ()>)>,
     /// How long a streamed response may be idle after the client has half-closed the connection:
     /// `limits.request-deadline`.

@@ -59,8 +59,9 @@ pub(super) async fn serve(
         is_broken: is_broken.clone(),
     }));
     let service = service_fn(|request: Request<Incoming>| {
-        // Forbid embedding only for `GET`. Browsers use HTTP/2 on a TLS port, and a web page can embed only the
-        // response to a `GET`, a method that gRPC never uses.
+        // Add the headers that forbid embedding in a web page only to responses to `GET`. Browsers can reach this code,
+        // because they use HTTP/2 on a TLS port, but a page can embed only the response to a `GET`. gRPC never uses
+        // that method.
         let is_page = request.method() == http::Method::GET;
         handler.clone().handle(request.map(Body::new)).map(move |mut response| {
             if is_page {

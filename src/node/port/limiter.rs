@@ -18,8 +18,8 @@ struct ConnectionCounts {
     per_client: BTreeMap<String, usize>,
     /// Number of connections that were accepted beyond the limits, for health probes.
     over_limit_for_probes: usize,
-    /// Handles for closing the newest connections that were accepted beyond the limits, for health probes. Dropping a
-    /// handle signals its connection to close.
+    /// A few connections are accepted beyond the limits, so that health probes still get through. These are the handles
+    /// of the newest ones. Dropping a handle signals its connection to close.
     spare_connection_closers: VecDeque<SignalSender>,
 }
 

@@ -47,7 +47,7 @@ pub(super) struct MeteredStream<'a, S> {
     progress: &'a RequestProgress,
     large_read_reservation: Option<Reservation>,
     header_reservations: Vec<Reservation>,
-    /// The largest header size in bytes for which memory is reserved.
+    /// The size in bytes of request headers that the memory reserved so far can hold.
     reserved_header_bytes: usize,
     /// Whether a request was rejected because there was no memory for its headers.
     pub is_out_of_memory: bool,
@@ -78,8 +78,8 @@ impl<'a, S> MeteredStream<'a, S> {
         }
     }
 
-    /// Reserves memory for the request header bytes received so far. Body bytes are never charged: until hyper passes a
-    /// request to its handler, it reads again only if the headers are incomplete.
+    /// Reserves memory for the request header bytes received so far. This never charges for reads of the body: before
+    /// hyper passes a request to its handler, it reads more bytes only while the headers are incomplete.
     fn reserve_header_memory(&mut self) -> io::Result<()> {
         let bytes = self.progress.bytes();
         if !self.progress.is_in_request() && bytes > self.reserved_header_bytes {
@@ -111,8 +111,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<'_, S> {
                 self.large_read_reservation = self.buffers.large_reads.try_reserve(1).ok();
             }
             if self.large_read_reservation.is_some() {
-                // Fill hyper's buffer, so that it grows. Ignoring the result is safe, since the next read sees the same
-                // error or EOF.
+                // Read again to fill hyper's buffer, because hyper grows its buffer only after a read that fills it.
+                // Ignoring the result is safe, since the next read sees the same error or EOF.
                 let _ = Pin::new(&mut self.stream).poll_read(context, out);
             }
         }

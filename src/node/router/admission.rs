@@ -30,8 +30,8 @@ use crate::error::{Cause, Error};
 const IN_FLIGHT_BYTES_MAX: Threshold<u64> = threshold!("admitted-bytes", 2 << 20);
 /// A request is costly, and must pass the admission queue, if its bytes exceed [`IN_FLIGHT_BYTES_MAX`] divided by this.
 const COSTLY_REQUEST_DIVISOR: u64 = 64;
-/// A store's budget of bytes in flight grows by [`IN_FLIGHT_BYTES_MAX`] for each multiple of this duration in its
-/// round-trip time, so that distance does not limit throughput.
+/// The limit on the bytes in flight to a store grows with the round-trip time to that store, so that distance does not
+/// limit throughput. Each interval of this length adds [`IN_FLIGHT_BYTES_MAX`].
 const ROUND_TRIP_PER_BUDGET_INCREMENT: Duration = Duration::from_millis(5);
 /// Estimated bytes per row, used to derive the cost of a page from its row limit.
 const ESTIMATED_ROW_BYTES: u64 = 256;

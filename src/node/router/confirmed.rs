@@ -26,8 +26,8 @@ struct ReadConfirmation {
     /// proves that the replica is up to date, because a merge adds keys that it did not cover.
     epoch_version: u64,
     read_started_at: Instant,
-    /// When the replica's last linearizable read began, or a background read was last started in order to have a more
-    /// recent one.
+    /// The later of two start times: that of the replica's last linearizable read, and that of the last background read
+    /// which was started to confirm the replica again.
     refreshed_at: Instant,
 }
 
@@ -51,8 +51,9 @@ impl RouterState {
 }
 
 impl Router {
-    /// Records that the replica on `store` served `op`, which was sent after `read_started_at`. Only reads of the etcd
-    /// layer's keys on a local replica count.
+    /// Records that the replica on `store` served the linearizable read `op`, which was sent after `read_started_at`.
+    /// That replica then has every write committed before that time, which bounds how stale it is. Only reads of the
+    /// etcd layer's keys on a local replica are recorded.
     #[inline]
     pub(super) fn record_confirmed_read(&self, op: &Op, route: &ShardRoute, store: StoreId, read_started_at: Instant) {
         if !op.allows_follower_read() || !is_reserved_key(op.key()) {

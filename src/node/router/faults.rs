@@ -59,7 +59,7 @@ impl Router {
 }
 
 impl Rpc {
-    /// Makes the call in the background after `pause`, and returns [`CallError::Lost`] for the caller.
+    /// Makes the call in the background after `pause`, and returns [`CallError::NoResponse`] for the caller.
     pub(super) fn postpone(&self, pause: Pause, channel: Channel, address: &str, request: Request) -> CallError {
         let rpc = self.clone();
         let address = address.to_owned();

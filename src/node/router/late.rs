@@ -72,7 +72,8 @@ impl RouterState {
     ) -> Option<Peer> {
         let late = retry_state.late_attempt_store.or(self.slow_store(now))?;
         let is_other = |peer: &Peer| peer.store != late;
-        // Followers refuse some reads, such as that of a locked key, so the slow store still gets every third attempt.
+        // Returning `None` keeps the usual choice of replica. Do so on every third attempt even if that replica is on
+        // the slow store, because followers refuse some reads, such as that of a locked key.
         if usual.as_ref().is_some_and(is_other) || !op.allows_follower_read() || retry_state.retry_count % 3 == 2 {
             return None;
         }
@@ -109,8 +110,8 @@ impl Router {
                     self.relay.begin_search(address);
                     self.on_no_response(route, store)
                 };
-                // A shard with a single replica needs a route refresh: no other replica can redirect, so hedged
-                // attempts would wait for the same store.
+                // If the shard has a single replica, refresh the routes. No other replica can report that the shard has
+                // moved, so hedged attempts would keep waiting for the same unresponsive store.
                 let has_one_replica = route.shard.peers.len() == 1;
                 planted!(KeepRouteToSilentReplica, let has_one_replica = false);
                 if has_one_replica {

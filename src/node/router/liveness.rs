@@ -46,8 +46,8 @@ impl ResponseRecency {
         match self {
             ResponseRecency::JustNow | ResponseRecency::Recently => false,
             ResponseRecency::LongAgo => !op.is_read(),
-            // Skip the ping for a later page of an export, because only the store that served the first page can serve
-            // it.
+            // Ping an unresponsive store first, except for a later page of an export. Only the store that served the
+            // first page can serve later ones, so there is no other store to try if the ping fails.
             ResponseRecency::Unresponsive => op.pinned_view_store().is_none(),
         }
     }
@@ -117,7 +117,8 @@ impl Router {
         timeout: Duration,
     ) -> Result<Response, CallError> {
         let until_unresponsive = async {
-            // Wait first, because the ping results may predate the store's recovery.
+            // Wait before checking the pings. The store may have just recovered, and pings from before that would still
+            // show it as unresponsive.
             self.env.sleep(self.rpc.extend_timeout(LEADER_SEARCH_DELAY)).await;
             while !self.is_unresponsive_at(address) {
                 self.env.sleep(LEADER_POLL_INTERVAL).await;

@@ -498,9 +498,10 @@ impl Router {
         let has_listed = matches!(outcome, AttemptOutcome::Done(OpResult::Range(RangeReply::Listed { .. })));
         planted!(ForgetListingLeader, let has_listed = false);
         if has_listed {
-            // Cache this replica as the leader, because only a leader serves a list request. Watches depend on that to
-            // find the leader for their polls. Otherwise their lists and polls would share the round-robin choice of a
-            // replica, and every list could reach the leader while every poll misses it.
+            // Only a leader serves the request that lists a watch's keys, so cache this replica as the leader. Watches
+            // rely on this to send their polls for changes to the leader. Without a cached leader, lists and polls
+            // would take turns in the same round-robin choice of a replica, so every list could reach the leader while
+            // every poll goes to a follower.
             lock(&self.state).cache.record_leader(route.shard.id, peer.replica);
         }
         let is_refused = matches!(outcome, AttemptOutcome::RetryNow(_) | AttemptOutcome::RetryAfterBackoff(_));
@@ -559,8 +560,8 @@ impl Router {
                 Err(error) => return AttemptOutcome::Failed(error),
             }
         }
-        // A write's attempt gets all remaining time as long as its store is the leader, because a retry would only
-        // queue behind it.
+        // An attempt to write may use all of the request's remaining time, as long as its target store is still the
+        // leader. Timing out sooner would not help, because a retry would only queue behind the first attempt.
         let read_timeout = self.read_timeout(remaining);
         let timeout = if op.is_read() && !retry_state.may_hedge(op) { read_timeout } else { remaining };
         let is_local = retry_state.is_local;
@@ -595,8 +596,8 @@ impl Router {
             Err(CallError::NotSent) => {
                 let mut state = lock(&self.state);
                 state.forget_leader_on(route, peer.store);
-                // The connection attempt hung without being accepted or refused. Avoid the store, or the next attempt
-                // would hang too.
+                // If the send took this long to fail, the connection attempt hung without being accepted or refused.
+                // Mark the store as suspect, so that the next attempt avoids it instead of hanging too.
                 if self.env.now() >= now + read_timeout / 2 {
                     state.mark_suspect(peer.store, self.env.now());
                 }

@@ -77,7 +77,8 @@ impl ProphetClient {
         }
     }
 
-    /// Increases the registration timeout if the call that started at `started_at` used up its whole `timeout`.
+    /// Increases the timeout for this store's calls to register with Prophet, if the call that started at `started_at`
+    /// used up its whole `timeout`.
     fn grow_registration_timeout_if_expired(&self, started_at: Instant, timeout: Duration) {
         planted!(FixedRegistrationTimeout, return);
         if self.env.now().since(started_at) >= timeout {

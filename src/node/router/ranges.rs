@@ -132,11 +132,12 @@ impl Router {
         };
         let range = KeyRange { start: key.to_vec(), end: Vec::new() };
         let page = self.page(RequestOrigin::default(), range, 1, 1, ScanDetail::Values).await?;
-        // Only the shard that currently owns the key serves the scan, so its route is cached by now.
+        // The scan above was served by the shard that currently owns `key`, so the route cache now has that shard's
+        // route.
         let is_inside = lock(&self.state).cache.find(key).is_some_and(|route| route.shard.range.start != key);
-        // Prophet refuses a merge either because it knows no boundary at `key`, or because the shards are too large.
-        // Its information is stale if the boundary does exist in the first case, or if the shard is empty in the
-        // second.
+        // Check whether Prophet's refusal was based on stale information. That is the case if Prophet knew no shard
+        // boundary at `key` although there is one, or if it found the shards too large although the shard at `key` is
+        // empty.
         if !is_inside && (sees_no_boundary || page.rows.is_empty()) {
             return Err(Error::new(
                 Cause::ProphetUnavailable,

@@ -118,7 +118,8 @@ impl Router {
         let is_prophet_silent =
             self.last_prophet_contact().is_none() || self.time_since_prophet_contact() > self.prophet_contact_timeout();
         let state = lock(&self.state);
-        // A response from Prophet is not enough: its only voter may be on this node, and responds during any partition.
+        // A response from Prophet does not prove that this node can reach other nodes. Prophet's only voter may run on
+        // this node, and then responds even during a network partition.
         state.has_voter_with_leader().map_or(is_prophet_silent || state.are_peers_unreachable, |has_leader| !has_leader)
     }
 

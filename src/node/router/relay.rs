@@ -131,7 +131,8 @@ impl RelayClient {
 
     /// Starts or extends the search for a relay to `address`, after a call to it failed or was slow.
     pub fn begin_search(&self, address: &str) {
-        // Peers do not relay for a node that is not registered, and such a node does not know the cluster version yet.
+        // Peers do not relay for a node that is not registered. Such a node does not know the cluster version yet, so
+        // use the version to tell whether this node is registered.
         let may_forward = self.address_book().version >= ClusterVersion::OLDEST;
         if !may_forward || self.0.rpc.is_own(address) {
             return;

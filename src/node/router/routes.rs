@@ -129,8 +129,8 @@ impl RouteCache {
         self.find(&route.shard.range.start).is_some_and(|known| known.shard == route.shard && known.term == route.term)
     }
 
-    /// Records that `replica` responded as the leader of `shard`. The response carries no term, so it never replaces a
-    /// known leader.
+    /// Records that `replica` responded as the leader of `shard`, but only if no leader is cached. The response carries
+    /// no raft term, so there is no way to tell whether it is newer than a cached leader.
     pub(super) fn record_leader(&mut self, shard: ShardId, replica: ReplicaId) {
         let route = self.start_keys.get(&shard).and_then(|start| self.routes.get_mut(&start[..]));
         if let Some(route) = route.filter(|route| route.leader.is_none()) {

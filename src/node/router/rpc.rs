@@ -85,7 +85,7 @@ struct PendingCallGuard<'a> {
 }
 
 impl PendingCallGuard<'_> {
-    /// Cancels the call if it is still pending. Returns `NotSent` if its request could be withdrawn, and `Lost`
+    /// Cancels the call if it is still pending. Returns `NotSent` if its request could be withdrawn, and `NoResponse`
     /// otherwise.
     fn cancel(&self) -> CallError {
         let was_waiting = self.rpc.lock().calls.remove(&self.call).is_some();

@@ -214,7 +214,8 @@ impl PageCollector {
         let range =
             self.unread_range.clone().filter(|_| self.rows.len() < self.rows_max && self.bytes < self.bytes_max)?;
         planted!(ScanPastEnd if !self.rows.is_empty() && self.order == Order::Ascending, let range = KeyRange { end: Vec::new(), ..range });
-        // Keep a minimum byte limit. With only a few bytes, a page would barely get past the rows of deleted keys.
+        // Request at least a sixteenth of the byte limit. Rows of deleted keys count towards a page's limit too, so a
+        // page of only a few bytes would barely advance past them.
         let bytes_left = (self.bytes_max - self.bytes).max(self.bytes_max / 16);
         let limit = |left: usize| u32::try_from(left).unwrap_or(u32::MAX);
         Some((range, limit(self.rows_max - self.rows.len()), limit(bytes_left)))

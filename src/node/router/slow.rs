@@ -31,7 +31,7 @@ pub(super) struct RetryState {
     pub last_error: Option<Error>,
     pub origin: RequestOrigin,
     /// Whether this read is served from the local replica's applied state without a read index; see
-    /// [`matrixkv_base::wire::DataRequest::is_local`].
+    /// [`matrixkv_base::wire::DataRequest::is_local_read`].
     pub is_local: bool,
     /// For a hedged read, the store at which the original attempt is still in flight.
     pub late_attempt_store: Option<StoreId>,

@@ -60,8 +60,8 @@ impl Router {
         let leader = || {
             let state = lock(&self.state);
             let route = state.cache.find(key)?;
-            // Fall back to the local replica's route. A late refusal may have cleared the cached leader, and the
-            // replica reports a new leader only once.
+            // Fall back to the local replica's route if the cache has no leader. A delayed refusal may have cleared the
+            // cached leader, and the local replica would not restore it, because it reports each new leader only once.
             let local = state.local_routes.get(&route.shard.id).filter(|local| local.term >= route.term);
             route.leader.or(local.and_then(|local| local.leader))
         };

@@ -64,7 +64,8 @@ impl ReadinessCheck {
 pub struct OtherClusters {
     /// A message that lists those hosts.
     pub description: String,
-    /// Whether those hosts are the majority of the list, in which case this node may be the one in the wrong cluster.
+    /// Whether the hosts in other clusters are a majority of the `peers` setting, in which case this node may be the
+    /// one in the wrong cluster.
     pub has_majority_of_peers: bool,
 }
 
@@ -75,8 +76,9 @@ pub struct NodeStatus {
     /// Whether `why_writes_refused` is set. Every write checks this flag, which avoids taking the lock.
     is_starting: AtomicBool,
     why_writes_refused: Mutex<Option<String>>,
-    /// The node's start time, if it must reject reads for as long as it rejects writes, see [`Self::refuse_reads_too`].
-    /// That applies to a node with a new data directory whose configuration sets its role but has no `peers`.
+    /// The node's start time. Set only if the node must reject reads too while it rejects writes during startup, see
+    /// [`Self::extend_write_refusal_to_reads`]. That applies to a node with a new data directory whose configuration has no `peers`,
+    /// and states directly whether the node is a Prophet member.
     refuses_reads_since: OnceLock<Instant>,
     is_isolated: AtomicBool,
     /// Wakes the ports when `is_isolated` changes.
@@ -110,7 +112,8 @@ impl NodeStatus {
         } else if let Some(reason) = self.why_writes_refused() {
             NodeState::Starting(reason)
         } else if self.is_isolated() || self.ports_closed_by_outage.load(Relaxed) > 0 {
-            // A client that waits for a ready node must find all its ports open.
+            // Report the node as isolated until all ports that closed during an outage have reopened. A client that
+            // waits for the node to become ready expects to be able to connect.
             NodeState::Isolated
         } else if self.is_disk_full.load(Relaxed) {
             NodeState::DiskFull
@@ -123,8 +126,8 @@ impl NodeStatus {
     pub fn failed_check(&self) -> Option<ReadinessCheck> {
         let (name, problem) = match self.state() {
             NodeState::Stopping => ("shutdown", "this node is shutting down".into()),
-            // Do not fail readiness: the nodes that this one waits for may start only once it is ready, as with
-            // `depends_on` in a Compose file.
+            // Report the problem, but keep this node ready. It is waiting for other nodes, and those may be started
+            // only once it is ready, as with `depends_on` in a Compose file.
             NodeState::Starting(reason) if self.refuses_reads_since.get().is_some() => {
                 return Some(ReadinessCheck { name: "replication", is_required: false, problem: Some(reason) });
             }

@@ -67,8 +67,9 @@ impl RejoinTracker {
         Some(ReadinessCheck { name: "rejoined", is_required, problem })
     }
 
-    /// Returns whether the last strict readiness request found this node failing the basic checks. Another node may
-    /// then have to report ready in its place.
+    /// Returns whether this node failed the basic readiness checks during the last strict readiness request, which is
+    /// one that also requires the node to have rejoined its cluster. Another node may then have to report ready in this
+    /// node's place.
     pub fn is_out_of_service(&self) -> bool {
         self.fails_basic_readiness.load(Relaxed)
     }

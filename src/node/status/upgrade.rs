@@ -25,9 +25,11 @@ enum UpgradeHoldPhase {
     /// The node does not hold back the cluster version, and reports its real build.
     #[default]
     NotHolding,
-    /// The node reports the current cluster version as its build, which keeps Prophet from raising the version.
+    /// The node reports the current cluster version as the newest one that its build supports. That keeps Prophet from
+    /// raising the cluster version.
     Holding,
-    /// The node reports its real build, and asks the nodes with `hold-upgrade` to report theirs too.
+    /// An administrator has asked this node to finish the upgrade. It reports the newest cluster version that its build
+    /// supports, and asks the nodes that hold back the version with `hold-upgrade` to do the same.
     Finishing,
 }
 
@@ -62,7 +64,8 @@ impl UpgradeHold {
     /// it rise. `version` is the current cluster version.
     pub fn adjust_heartbeat(&self, info: &mut StoreInfo, version: ClusterVersion) {
         let UpgradeHoldState { build_version: build, phase } = *lock(&self.0);
-        // A data directory that was already upgraded cannot be downgraded, so report at least its version.
+        // Report at least the version of the data directory, because one that was already upgraded cannot be
+        // downgraded.
         let kept = version.max(info.data_dir_version);
         match phase {
             UpgradeHoldPhase::Holding if kept < build => {

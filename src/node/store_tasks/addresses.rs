@@ -25,9 +25,10 @@ pub(super) async fn fetch_and_save_all(context: &Context) -> Result<bool, NodeEr
     Ok(!context.saved_address_book.address_book().stores.is_empty())
 }
 
-/// Persists the address of each store on which Prophet's scheduling commands (`orders`) place a replica, fetching it if
-/// needed. Otherwise the raft snapshot would have to wait for this store's next heartbeat, and a copy of this data
-/// directory could not ask the new store whether it is stale.
+/// Persists the address of each store on which Prophet's scheduling commands (`orders`) place a replica, fetching the
+/// address if needed. Without the address, the raft snapshot for the new replica would have to wait for this store's
+/// next heartbeat. Also, a node that is started from a copy of this data directory could not contact the new store to
+/// find out that the copy is stale.
 ///
 /// Returns the commands that may be executed. Prophet repeats the others in a later heartbeat response.
 pub(super) async fn save_addresses_for_orders(
@@ -79,8 +80,8 @@ pub(crate) fn send_own_addresses(context: &Context, via: &ReplyPath) {
 pub(crate) fn on_peer_addresses(context: &Context, sender: Identity, store: StoreInfo) {
     let mut address_book = context.address_book();
     let known = address_book.stores.get(&store.id);
-    // Ignore the message if this run of the store is already in the address book, because Prophet's information about
-    // its state and load may be newer.
+    // Ignore the message if the address book already has this incarnation of the store, or a later one. That entry may
+    // come from Prophet, whose information about the store's state and load may be newer.
     let is_newer = known.is_none_or(|known| known.incarnation < store.incarnation);
     if is_newer && (store.id, store.node) == (sender.store, sender.node) {
         probe!(Fencing, known.is_none(), "a node learns of a new store from that store");

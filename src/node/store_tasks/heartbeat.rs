@@ -78,8 +78,8 @@ impl HeartbeatClient {
             }
             match response {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
-                    // Only the response reveals that the cluster's version is too old, and by then the cluster has
-                    // registered this store. The error therefore says how to remove it.
+                    // This node learns the cluster version only from the response to its registration. If that version
+                    // is too old, the store is already registered, so the error message explains how to remove it.
                     version.ensure_supported().map_err(|old| {
                         let id = store.0;
                         NodeError::Start(format!(
@@ -87,15 +87,15 @@ impl HeartbeatClient {
                         ))
                     })?;
                     check_cluster(self.data_dir.lock().await.record.cluster, cluster)?;
-                    // Set the cluster id first, because Prophet responds only to nodes of its cluster. The node admits
-                    // no clients until it has fetched the users.
+                    // Set the cluster id before fetching anything, because Prophet responds only to nodes of its own
+                    // cluster. This does not expose the node to clients: it admits none until it has fetched the users.
                     self.context.identity.set_cluster(cluster);
                     // Persist the cluster version before the users and the store id. The node serves clients as soon as
                     // it knows the users, and skips registration after a restart once it has a store id. In both cases
                     // it must already know the version.
                     self.save_version(version).await?;
-                    // If either fetch fails, register again: a Prophet member that continues alone after a recovery may
-                    // lack this registration.
+                    // If fetching the users or the addresses fails, register again. Prophet may have lost its quorum
+                    // meanwhile, and the member from which it is recovered may not have this registration.
                     if self.users.refresh().await? && addresses::fetch_and_save_all(&self.context).await? {
                         self.save_registration(cluster, store, version).await?;
                         return Ok((cluster, store));
@@ -168,8 +168,9 @@ impl HeartbeatClient {
             ..StoreInfo::default()
         };
         self.context.status().set_disk_full(info.capacity > 0 && info.available == 0);
-        // Apply `hold-upgrade` only after registration. A new data directory has no cluster version to stay at, so it
-        // would report the very first version as its build, which Prophet rejects.
+        // Apply `hold-upgrade` only once the store has registered. That setting makes a node report the cluster's
+        // current version instead of its real build. A new data directory knows no cluster version yet, so it would
+        // report the very first version, which Prophet rejects.
         if !store.is_none() {
             let version = self.context.address_book().version;
             self.context.status().upgrade.adjust_heartbeat(&mut info, version);

@@ -40,9 +40,10 @@ pub(super) struct ReaderPool {
     request_permits: Arc<Semaphore>,
     entry_permits: Arc<Semaphore>,
     bulk_permits: Arc<Semaphore>,
-    /// Limits long scans to a share of the permits for requests.
+    /// Limits how many long scans read at once, so that they cannot take all of `request_permits`.
     scan_permits: Arc<Semaphore>,
-    /// The total number of jobs started for requests and entries. A bulk job uses it to detect client activity.
+    /// The total number of read jobs started for client requests and for applying log entries. A bulk read job watches
+    /// this count to detect whether clients are active.
     client_jobs: Arc<AtomicU64>,
     watchdog: Watchdog,
 }

@@ -52,7 +52,8 @@ impl ScanRunner {
         waiting_max: usize,
     ) -> Self {
         let pages = context.config.limits.cycle_response_bytes_max() / DetachedScan::bytes_max();
-        // One worker stays free for the driver and for short requests.
+        // Run fewer scans than there are worker threads, so that one thread stays free for the driver loop and for
+        // short requests.
         let running = (pages.min(CONCURRENT_SCANS_MAX) as usize).min(context.env.workers() - 1);
         let running_permits = semaphore("running scans", running.max(1));
         let pending_permits = semaphore("waiting scans", waiting_max.min(Semaphore::MAX_PERMITS));
@@ -80,7 +81,7 @@ impl ScanRunner {
         });
     }
 
-    /// Reads the scan's page on the current thread. Returns [`ScanResult::Cold`] if its rows are not cached.
+    /// Reads the scan's page on the current thread. Returns [`ScanResult::NotCached`] if its rows are not cached.
     async fn read_cached(&self, scan: &DetachedScan) -> ScanResult {
         let guard = self.watchdog.begin_cycle();
         let scanned_before = rows_scanned();

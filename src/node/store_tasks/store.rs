@@ -68,8 +68,9 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     if let Some(marker) = corruption_marker.filter(CorruptionMarker::must_stop_applying_entries) {
         store.stop_applying_corrupt_shards(marker.shards(), marker.neighbour_witness_count());
     } else {
-        // Use reader threads only if no replica has become a witness, which stops applying entries to avoid a corrupt
-        // page. A prefetch also reads neighbouring shards' rows, so it could hit that page.
+        // Use reader threads only if there are no witnesses (replicas that stop applying entries so as not to read a
+        // corrupt page). A reader thread also prefetches the rows of neighbouring shards, so it could hit the corrupt
+        // page.
         store.enable_readers();
     }
     if !context.env.is_simulated() {
@@ -124,8 +125,8 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     // Measure the time spent polling the driver. It is a single task, so it is saturated when that time reaches 100% of
     // one core.
     let store = poll_fn(|task| {
-        // Read the CPU time before the clock. The kernel may preempt the thread in that call, and the wait would count
-        // as busy time.
+        // Read the CPU time first and the clock second. The kernel may preempt the thread during the call that reads
+        // the CPU time, and in the other order that wait would count as the driver's busy time.
         let cpu_before = context.env.thread_cpu_time();
         let began = context.env.now();
         let polled = driver.as_mut().poll(task);

@@ -22,7 +22,7 @@ pub(super) struct ActiveAttempts {
 }
 
 impl ActiveAttempts {
-    /// Issues an id like [`Self::issue`], for an attempt that takes locks. The attempt stays active until
+    /// Issues an id like [`Self::issue_lock_owner`], for an attempt that takes locks. The attempt stays active until
     /// [`Self::end`].
     pub fn begin<T>(
         &mut self,
@@ -53,8 +53,9 @@ impl ActiveAttempts {
                 self.in_progress.last() < Some(&id.number),
                 "the number of attempt {id} is not above all earlier ones"
             );
-            // The zero byte keeps the primary lock in the key's shard. Without it, a shard boundary at `count 2` would
-            // separate the key `count` from its primary locks.
+            // The key of the primary lock is one of the transaction's keys followed by this suffix. The zero byte makes
+            // it sort right after that key, and so keeps it in the same shard. Without it, a shard boundary at `count
+            // 2` would separate the key `count` from its primary locks.
             let name = format!("\0!txn.{id}");
             let kept = preceding_key.len().min(primary_bytes_max.saturating_sub(name.len()));
             let primary = Bytes::from([&preceding_key[..kept], name.as_bytes()].concat());

@@ -1,8 +1,8 @@
 //! The commit point of a transaction attempt: the command that commits it, and the query for its outcome after a lost
 //! response.
 //!
-//! Invariant: once a commit command is sent, only its response or the primary lock's shard can determine whether the
-//! keys may be released (test `connections_break_under_decisions`).
+//! Invariant: once a commit command is sent, the locked keys are released only after the outcome is known, either from
+//! the command's response or from the shard that holds the primary lock (test `connections_break_under_decisions`).
 
 use bytes::Bytes;
 use matrixkv_base::{
@@ -185,7 +185,8 @@ impl Transactions {
                 Ok(CommitOutcome::Aborted)
             }
             Ok(_) => Err(unexpected_reply()),
-            // A committed swap advances the shard's revision, so that revision is at least `revision + 1`.
+            // The outcome is unknown, so ask the shard. The key was read at `revision`, and a commit raises the shard's
+            // revision, so this write can only have committed at `revision + 1` or later.
             Err(error) if error.is_unknown() => Ok(Box::pin(self.query_outcome(&owner, revision + 1, deadline)).await),
             Err(error) => Err(error),
         }

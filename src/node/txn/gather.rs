@@ -38,7 +38,7 @@ pub(super) struct LockPlan<'a> {
     /// The transaction's write id (its idempotency key), preceded by the index of the key in whose row that id is
     /// recorded.
     pub id: Option<(usize, WriteId)>,
-    /// Whether the transaction may use more disk space. See [`LockRequest::may_grow`].
+    /// Whether the transaction may use more disk space. See [`LockRequest::may_use_more_disk`].
     pub may_use_more_disk: bool,
     /// Whether to lock the keys in order, waiting for each. Set after a conflict with another transaction.
     pub waits_for_locks: bool,
@@ -234,7 +234,8 @@ impl Transactions {
         let wait = |part: Range<usize>| {
             let conditions = uses[part].iter().map(|(key, _)| (key.clone(), Test::When(When::Present))).collect();
             let program = Program { conditions, then: Vec::new(), otherwise: Vec::new() };
-            // Ignore errors: the next attempt will run into the same error.
+            // Ignore errors, because this request only waits for locks to be released. If an error persists, the
+            // transaction's next attempt reports it.
             self.router.send_txn_op(TxnOp::Run(program, None), until).map(drop)
         };
         stream::iter(self.router.group_by_shard(uses)).for_each_concurrent(CONCURRENT_SHARDS_MAX.get(), wait).await;

@@ -19,8 +19,8 @@ const HALF_LIFE_ACCESSES: usize = 1024;
 /// times more recent accesses. Without this margin, nodes with slightly different counts would commit identical
 /// transactions in different shards, and those would all conflict.
 const HOT_KEY_ACCESS_RATIO: Threshold<u32> = threshold!("hot-key-factor", 2);
-/// A head start, in accesses, for the shard that is currently chosen to commit a transaction, when a later shard
-/// competes with it. It keeps random variation at low counts from making another key look hot.
+/// A number of accesses that is credited to the shard currently chosen to commit a transaction, when its hottest key is
+/// compared with that of another shard. It keeps random variation at low access counts from changing the choice.
 const PREFERRED_SHARD_BIAS: u32 = 2;
 
 /// Approximate counts of recent key accesses by this node's multi-shard transactions.

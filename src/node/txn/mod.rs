@@ -80,8 +80,9 @@ impl PreparedTxn {
 
     /// Returns a copy that may use the reserved space of a full disk. The program must be small, or help to free space.
     fn using_disk_reserve(&self) -> PreparedTxn {
-        // Use two-phase commit. For a single command, the shard would decide from the steps that they need space, and
-        // reject them on a full disk. For a lock request, it trusts the coordinator's `may_grow` flag instead.
+        // Use two-phase commit, even within one shard. If the transaction were a single command, a shard with a full
+        // disk would inspect its steps, see that they need space, and reject it. With two-phase commit, the shard
+        // relies on a flag in the lock request, in which the coordinator states whether the transaction needs space.
         PreparedTxn { op: self.op.clone(), strategy: CommitStrategy::LockAll, uses_disk_reserve: true, ..*self }
     }
 

@@ -29,7 +29,7 @@ impl Transactions {
     }
 
     /// Attempts a program once, and returns the results of the steps that were executed. The list is empty after a
-    /// conflict or a failed condition. `is_stepwise` selects [`TxnOp::RunSteps`].
+    /// conflict or a failed condition. `runs_writes_one_by_one` selects [`TxnOp::RunSteps`].
     pub async fn run_once(&self, txn: PreparedTxn, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
         let result = match &txn.strategy {
             CommitStrategy::OneShard => {

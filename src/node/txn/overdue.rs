@@ -143,7 +143,8 @@ mod tests {
         );
         overdue.record_query(paused, false, at(2));
         assert!(overdue.is_unresponsive_since(paused, at(1)));
-        // A query queued after the timeout is still sent, since the coordinator may have resumed.
+        // A failed status query does not count against a query that was queued after the failure, since the coordinator
+        // may have resumed by then.
         assert!(!overdue.is_unresponsive_since(paused, at(3)) && !overdue.is_unresponsive_since(other, at(1)));
         overdue.record_query(paused, true, at(4));
         assert!(!overdue.is_unresponsive_since(paused, at(1)));

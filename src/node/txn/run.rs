@@ -23,8 +23,8 @@ use super::{
 };
 use crate::error::{Cause, Error};
 
-/// The bytes allowed for a transaction's commit command (`Decide`) in addition to its per-key writes and its primary
-/// lock's key.
+/// An allowance in bytes for the fixed overhead of a transaction's commit command (`Decide`), which is everything
+/// except the writes and the key of the primary lock.
 const DECIDE_OVERHEAD_BYTES: usize = 128;
 
 /// The outcome of an attempt on the fast path, where one shard evaluates and commits the program. Only `Done` has any
@@ -177,7 +177,8 @@ impl Transactions {
             };
             let (result, slots) = match self.evaluate(program, plan.key_uses, &observed) {
                 Ok(evaluated) => evaluated,
-                // The error reveals the values read, so return it only after confirming that the locks were still held.
+                // An evaluation error depends on the values that were read, and those are consistent only if the locks
+                // were held throughout. Confirm that with a commit that writes nothing, before returning the error.
                 Err(error) => {
                     return Box::pin(self.commit_or_fail(locked, unlock_only(plan.key_uses))).await.and(Err(error));
                 }

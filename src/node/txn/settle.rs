@@ -127,7 +127,8 @@ impl Settler {
     }
 
     async fn clean_up(self: Arc<Self>, owner: LockOwner, cleanup: AttemptCleanup) {
-        // Ignore errors: the leaders of the locked keys will resolve the transaction.
+        // Ignore errors. If the cleanup fails, the leaders of the shards with the locked keys will eventually have the
+        // transaction resolved.
         let _ = match cleanup {
             AttemptCleanup::Release(keys) => self.settle(owner.id, unlock_only(keys)).await,
             AttemptCleanup::ResolveUnknownOutcome(keys) => self.resolve(&owner, keys).await.map(drop),
@@ -220,8 +221,9 @@ impl Settler {
         self.remove_primaries_after(self.settle(owner.id, settlements), primaries).await
     }
 
-    /// Awaits `writes` and, if they succeed, queues `primaries` for removal. The first caller to queue a primary lock
-    /// removes the whole batch.
+    /// Awaits `writes` and, if they succeed, queues the primary locks in `primaries` for removal. The queue is shared
+    /// by concurrent callers: the one that finds it empty removes all locks that have been queued by then, in one
+    /// batch.
     async fn remove_primaries_after(
         &self,
         writes: impl Future<Output = Result<(), Error>>,

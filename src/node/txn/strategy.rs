@@ -37,12 +37,13 @@ pub(super) enum CommitStrategy {
 /// ([`CommitStrategy::FastPath`]).
 #[derive(Clone, Copy)]
 pub(crate) enum CommitSizeLimit {
-    /// A small limit, since the program is sent again after each conflict.
+    /// The lowest size limit. It is low because the whole transaction is sent again after each conflict.
     Small,
-    /// A higher limit, for a program that is [attempted only once](super::once).
+    /// A limit above [`Self::Small`], for a program that is [attempted only once](super::once) and so is never sent
+    /// again.
     SingleAttempt,
-    /// Nearly a whole raft entry, for a writer whose keys nobody else locks, such as the etcd layer. The transaction's
-    /// first shard always commits it, regardless of hot keys.
+    /// The highest size limit, nearly a whole raft entry. It is for a writer whose keys nobody else locks, such as the
+    /// etcd layer. Such a transaction is always committed by its first shard, even if another shard has hot keys.
     WholeEntry,
 }
 

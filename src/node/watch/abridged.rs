@@ -53,8 +53,9 @@ pub struct AbridgedToken {
     unwatched_digest: u64,
     /// Short hashes of the keys that separate the token's groups of key ranges.
     boundaries: Vec<Fingerprint>,
-    /// The full boundary keys at which no shard begins, such as the end of a page of listed keys. Other boundaries are
-    /// recovered by matching their hashes against the shards' start keys, which would not work for these.
+    /// The boundary keys that are not the start key of a shard, such as the end of a page of listed keys. They are
+    /// stored in full. All other boundaries are stored only as hashes, and are recovered by comparing those with the
+    /// hashes of the shards' start keys.
     keys: Vec<Vec<u8>>,
     /// The revision of each group of key ranges, as a delta from the previous group.
     revisions: Vec<i64>,
@@ -62,7 +63,7 @@ pub struct AbridgedToken {
     digests: Vec<[u8; 8]>,
 }
 
-/// Encodes a watch's resume `token`, in compressed form if it would be longer than [`ID_BYTES_MAX`]. Returns the full
+/// Encodes a watch's resume `token`, in compressed form if it would be longer than [`EVENT_ID_BYTES_MAX`]. Returns the full
 /// token if its start and end keys alone exceed the limit.
 pub(super) fn encode_bounded(token: &Token, is_shard_boundary: &ShardBoundaryFn) -> String {
     let whole = token.encode();
@@ -169,8 +170,9 @@ impl AbridgedToken {
                 _ => spans.set(start, end, Some(revision)),
             }
         }
-        // Mark the unreadable ranges as unwatched only if the user's permissions are unchanged. Otherwise some of those
-        // keys may have been watched, so they keep their position and must pass the permission check.
+        // Mark the ranges that the user may not read as unwatched, but only if they are the same as when the token was
+        // issued. If the user's permissions have changed, some of those keys may have been watched, so they keep their
+        // position and must pass the permission check.
         if self.unwatched_digest == digest(unwatched_ranges(&current_spans, &token.start, &token.end)) {
             unwatched_ranges(&current_spans, &token.start, &token.end)
                 .for_each(|(start, end, position)| spans.set(start, end, position));
@@ -178,8 +180,9 @@ impl AbridgedToken {
         spans
     }
 
-    /// Resolves the hashed boundaries to keys: returns the start of each group of key ranges, followed by the end of
-    /// the last one. A boundary that a shard merge has removed is `None`.
+    /// Finds the keys whose hashes this abridged token stores as the boundaries between its groups of key ranges.
+    /// Returns the start key of each group, followed by the end key of the last group. A boundary is `None` if its key
+    /// is no longer known, as after a shard merge.
     fn find_boundaries<'a>(&'a self, token: &'a Token, current: &'a [Span]) -> Vec<Option<&'a [u8]>> {
         let known = current.iter().flat_map(|span| [&span.range.start, &span.range.end]).chain(&self.keys);
         let is_inside = |key: &&Vec<u8>| **key > token.start && (token.end.is_empty() || **key < token.end);
@@ -189,7 +192,9 @@ impl AbridgedToken {
         }
         let mut found = vec![Some(&token.start[..])];
         found.extend(self.boundaries.iter().map(|boundary| by_fingerprint.get(boundary).copied().flatten()));
-        // Boundaries out of order mean a collision: another key has the fingerprint of a removed boundary.
+        // The boundary keys were looked up by their short fingerprints, and must be in ascending order. If they are
+        // not, a fingerprint has matched the wrong key: its boundary no longer exists, and another key has the same
+        // fingerprint.
         if !found.iter().flatten().is_sorted_by(|before, next| before < next) {
             return Vec::new();
         }
@@ -251,7 +256,8 @@ mod tests {
         Token { spans: abridged.unwrap().expand(&decoded, current), ..decoded }
     }
 
-    /// Returns the shards that must be read again after resuming. Asserts that all others keep their exact positions.
+    /// Resumes from the compressed form of `token`, and returns the shards whose position is lost, so that a watcher
+    /// must read them again. Asserts that all other shards keep their exact positions.
     fn shards_with_lost_position(token: &Token, current: &[Span], count: u64) -> Vec<u64> {
         let spans = resumed(token, current).spans;
         let differs = |shard: &u64| spans.get(&key(*shard)) != token.spans.get(&key(*shard));

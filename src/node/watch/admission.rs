@@ -37,10 +37,10 @@ pub(super) struct WatchPools {
     spans: Pool,
     /// One permit for each page that a watcher has fetched directly and not yet written to its connection.
     pub pages: Pool,
-    /// Bytes of fetched values that on their own exceed the target size of a page.
+    /// The memory, in bytes, for fetched values that are each larger than the target size of a whole page.
     pub large_values: Pool,
-    /// One permit for each page request in flight. Any response may contain a value of the maximum size, so few run
-    /// concurrently.
+    /// One permit for each page request in flight. There are few permits, because any response may contain a value of
+    /// the maximum size.
     pub fetches: Pool,
 }
 

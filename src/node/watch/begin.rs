@@ -73,11 +73,13 @@ impl Watches {
         cursor.send_with_token(&Event::Position, true);
         if is_resumed {
             if cursor.token.has_initial_list {
-                // A watch that began by listing its keys lists the lost ranges again, and needs no revision for them.
-                // So one `read-again` event can cover many shards.
+                // Tell the client to read again the ranges whose changes are lost. A watch that began by listing its
+                // keys lists these ranges anew, so it needs no per-shard revision for them, and a single `read-again`
+                // event can cover many shards.
                 cursor.send_read_again_event(&whole, 0, |position| position == LOST_REVISION);
             }
-            // A recovery from quorum loss may have rolled back writes that the watcher has already seen.
+            // Tell the watcher to read a range again if its position there is ahead of the shard's current revision.
+            // That happens if a recovery from quorum loss has rolled back writes that the watcher has already seen.
             for Span { range, revision } in &current {
                 cursor.send_read_again_event(range, *revision, |position| {
                     position > *revision && position != UNWATCHED_REVISION

@@ -38,8 +38,9 @@ pub(super) struct WatchCursor {
     catch_up_targets: Vec<Span>,
     /// Ranges in which the token has changed since the last event. `None` if the next event must carry the full token.
     changed_ranges: Option<Vec<KeyRange>>,
-    /// Recognizes shard boundaries, which allows a long resume token to be compressed. Set for clients that may see
-    /// only an event's `id` field, and may send it back in a URL or a header.
+    /// Tells whether a key is a shard boundary, which allows a long resume token to be compressed. Set for clients that
+    /// may see only an event's `id` field, since they may have to send that id back in a URL or a header, where space
+    /// is limited.
     pub is_shard_boundary: Option<Box<ShardBoundaryFn>>,
     /// Whether the resume token was, at the previous event, short enough to be sent in full with every event instead of
     /// as deltas.
@@ -239,8 +240,8 @@ impl WatchCursor {
         Bytes::copy_from_slice(if end == RESERVED { &self.token.end } else { end })
     }
 
-    /// Advances the resume token past `event`. `end` is set if more events of the same revision follow, and then only
-    /// the keys before `end` advance.
+    /// Advances the resume token to the revision of `event`. If more events of that revision follow, `end` is set, and
+    /// the token advances only for the keys before `end`.
     fn advance_past(&mut self, event: &EncodedEvent, end: Option<&Vec<u8>>) {
         match end {
             None => self.advance(&event.response_range, event.revision),
@@ -256,8 +257,9 @@ impl WatchCursor {
         }
         self.advance(range, *from);
         self.send_read_again_event(range, *to, |position| position == *from && position < *to);
-        // For keys whose revision lies inside the skipped interval, try to catch up instead of sending `read-again`: a
-        // replica may still have the changes after that revision.
+        // Some keys may be at a revision strictly between `from` and `to`, the bounds of the revisions that the change
+        // feed skipped. For those keys, try to fetch the missed changes instead of sending `read-again`, because a
+        // replica may still have them.
         self.catch_up_targets.push(Span { range: range.clone(), revision: *to });
     }
 
@@ -303,8 +305,9 @@ impl WatchCursor {
         }
     }
 
-    /// Sends `event` with the full resume token, for clients that read only the `id` field. A long token that has not
-    /// changed is omitted, unless `has_moved` forces it, as it must for the last event of a stream.
+    /// Sends `event` with the full resume token in its `id` field, for clients that read only that field. If the token
+    /// is long and has not changed, it is omitted unless `has_moved` is set. The last event of a stream must set
+    /// `has_moved`.
     pub fn send_with_token(&mut self, event: &Event, has_moved: bool) {
         self.changed_ranges.take_if(|changed| has_moved || !changed.is_empty());
         self.send(event);
@@ -320,9 +323,9 @@ impl WatchCursor {
     fn end_event(&mut self) {
         let is_short = self.token.is_short();
         let was_short = mem::replace(&mut self.token_was_short, is_short);
-        // If the resume token becomes long while keys are being listed, send one more full `id` before switching to
-        // deltas. `put_id` marks the keys that are not listed yet as lost in that `id`, because later rows will not
-        // update it.
+        // A long resume token is sent as deltas instead of a full `id`. If it becomes long while the watch is still
+        // listing its keys, send one last full `id` first. Later rows will not update that `id`, so `write_event_id` marks the
+        // keys that are not listed yet as lost in it.
         let needs_id = is_short || was_short && self.token.is_listing && self.is_shard_boundary.is_some();
         match self.changed_ranges.replace(Vec::new()).filter(|_| !needs_id) {
             None => self.write_event_id(is_short),
@@ -345,9 +348,10 @@ impl WatchCursor {
         };
         let mut token = self.token.clone();
         if is_long_list {
-            // The rows that are listed next carry no `id`, so a client may resume from this one after it has received
-            // them. Mark their keys as lost, so that the client discards those rows: listing them again would not
-            // reveal which were deleted in the meantime.
+            // The events that list the remaining keys carry no `id`, so a client that has already received some of them
+            // may resume from the `id` written here. Mark the ranges that are not listed yet as lost in that `id`, so
+            // that a resuming client discards the rows that it has for them. Merely listing them again would not reveal
+            // which keys were deleted in the meantime.
             for unlisted in self.watched_ranges_where(&KeyRange::all(), |position| position.is_none()) {
                 token.spans.set(&unlisted.start, &unlisted.end, Some(LOST_REVISION));
             }

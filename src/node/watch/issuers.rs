@@ -103,7 +103,8 @@ impl Watches {
         issuer.0 | (self.router.cluster().0 & CLUSTER_ID_MASK)
     }
 
-    /// Returns whether this node knows the incarnation `issuer`, without asking other nodes.
+    /// Returns whether this node knows of `issuer`, the run of a node that issued a watch's resume token. Does not ask
+    /// other nodes.
     pub(crate) fn knows_issuer(&self, issuer: TokenIssuer) -> bool {
         if self
             .router

@@ -76,7 +76,8 @@ pub(crate) struct EncodedEvent {
     pub revision: u64,
     /// Whether this is the last event of its revision within `response_range`.
     pub is_last_of_revision: bool,
-    /// The shared beginning of the encoded event, which precedes `lines`. Set only for a large value.
+    /// For an event with a large value: the first part of the encoded event, which is shared instead of copied and is
+    /// sent before `lines`. `None` for other events.
     pub large_value: Option<Arc<LargeValue>>,
     /// The encoded event (see [`Event::lines`]), or only its remainder if `large_value` is set.
     pub lines: Box<[u8]>,
@@ -166,7 +167,7 @@ pub(super) fn affected_keys(change: &ChangeEvent) -> KeyRange {
 /// A span of revisions that the feed skipped, because no replica has their changes any more.
 pub(crate) struct Gap {
     pub range: KeyRange,
-    /// Changes up to this revision were delivered before the gap.
+    /// The last revision that was delivered before this gap in the watch's changes.
     pub from_revision: u64,
     /// Changes after this revision follow the gap. Lower than `from` if a recovery rolled back writes.
     pub to_revision: u64,

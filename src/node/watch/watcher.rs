@@ -201,7 +201,7 @@ impl Watcher {
             if let Some((code, reason)) = self.subscription.queue.close_reason() {
                 return Err(WatchCloseReason(code, reason.to_string()));
             }
-            // Boxed, so that the task of an idle watcher stays small.
+            // The futures below are boxed, so that they do not add to the size of an idle watcher's task.
             if self.cursor.needs_catch_up() {
                 Box::pin(self.catch_up()).await?;
             } else if let Some(range) = self.cursor.next_unlisted_range() {
@@ -284,8 +284,8 @@ impl Watcher {
     async fn reserve_page(&mut self) -> Option<Reservation> {
         let env = self.watches.router.env();
         let pools = &self.watches.pools;
-        // Reserve the large values first, so that a watcher that waits for their memory does not hold a page permit
-        // that others need.
+        // Reserve the memory for large values before the permit for the page. Otherwise a watcher that is waiting for
+        // that memory would hold a permit that other watchers need.
         let both = async { (pools.large_values.reserve(self.bytes_to_reserve).await, pools.pages.reserve(1).await) };
         let (large_value_memory, page) = within(env, self.next_position_at.since(env.now()), both).await?;
         self.page_permit = Some(page);
@@ -350,7 +350,8 @@ impl Watcher {
             let has_reached =
                 has_reserved_boundary(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
             if self.overlaps_etcd_range && has_reached && self.unwatch_etcd_range_if_reserved().await? {
-                // Discard this page. The next one will end before the reserved range.
+                // The page may contain rows of the etcd layer's reserved range, so discard it. That range is no longer
+                // watched, so the next page will end before it.
                 return Ok(());
             }
             let memory = &self.watches.feeds.memory.clone();

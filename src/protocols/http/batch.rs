@@ -154,7 +154,8 @@ struct BatchResponseWriter {
     json: Vec<u8>,
     /// The memory reserved for the values and route hints in the current chunk.
     reservation: Reservation,
-    /// How much of the uncharged allowance, [`UNCHARGED_BYTES`], is left.
+    /// How many more bytes this response may use without charging them to the node's memory budget. Starts at
+    /// [`UNCHARGED_BYTES`].
     uncharged_bytes_left: usize,
     wants_hints: bool,
 }
@@ -223,7 +224,9 @@ impl BatchResponseWriter {
         self.json.write_fmt(json).expect("writing to a Vec cannot fail");
     }
 
-    /// Reserves memory for `bytes` more bytes of the response, from the uncharged allowance if they fit into it.
+    /// Accounts for `bytes` more bytes of the response. The first [`UNCHARGED_BYTES`] of a response need no
+    /// reservation. Bytes that do not fit into what is left of that allowance are reserved from the memory pool for
+    /// responses.
     fn reserve(&mut self, gateway: &Gateway, bytes: usize) -> Result<(), PoolExhausted> {
         if let Some(rest) = self.uncharged_bytes_left.checked_sub(bytes) {
             self.uncharged_bytes_left = rest;

@@ -63,8 +63,8 @@ fn encode_page(
         json.base64_field_if_binary(r#","key-base64""#, key)?;
         json.push_raw("}");
     }
-    // Pass the page's last key only for an ascending scan. `next_key_as_text` may resume from the successor of that
-    // key, and a descending scan has already returned the keys from there on.
+    // Pass the page's last key only for an ascending scan. `next_key_as_text` may tell the client to resume just above
+    // that key, which would be wrong for a descending scan, because it has already returned the higher keys.
     let last = rows.last().filter(|_| order == Order::Ascending).map(|(key, _)| &key[..]);
     json.push_remaining_fields(RESPONSE_PREFIX, &continuation_fields(next, last, snapshot));
     Ok(json.finish()?)
@@ -180,9 +180,10 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
             "start" => range.start = value.into_bytes(),
             "start-base64" => {
                 let start = base64(&name, &value)?;
-                // Parameters are visited in alphabetical order, so `start` was parsed before `start-base64`. A client
-                // may send both, copied from `next` and `next-base64` of the previous page. They then differ if the key
-                // is not UTF-8, because `next` is the successor of that page's last key (see `next_key_as_text`).
+                // A client may send both `start` and `start-base64`, copied from `next` and `next-base64` of the
+                // previous page. The two differ if the next key is not UTF-8: `next` is then the successor of that
+                // page's last key, which ends in a zero byte (see `next_key_as_text`). Accept that difference.
+                // `range.start` already holds `start`, because parameters are visited in alphabetical order.
                 let is_next = range.start.ends_with(&[0]) && range.start < start;
                 if !(range.start.is_empty() || start.is_empty() || range.start == start || is_next) {
                     return Err(ApiError::bad_request("", "start and start-base64 name different keys"));
@@ -194,7 +195,8 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
             "end" => range.end = value.into_bytes(),
             "end-base64" => {
                 let end = base64(&name, &value)?;
-                // Parameters are visited in alphabetical order, so `end` was parsed before `end-base64`.
+                // Reject `end` and `end-base64` if they name different keys. Parameters are visited in alphabetical
+                // order, so `range.end` already holds the value of `end`.
                 if !(range.end.is_empty() || end.is_empty() || range.end == end) {
                     return Err(ApiError::bad_request("", "end and end-base64 name different keys"));
                 }

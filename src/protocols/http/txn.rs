@@ -31,8 +31,8 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     let program = program(&std::mem::take(&mut body.bytes), &gateway.limits)?;
     let Program { conditions, then, otherwise } = &program;
     let entries = conditions.len() + then.len() + otherwise.len();
-    // Cap the charge at the size of the memory pool minus the body, which is already charged. Any transaction can then
-    // run when the pool is otherwise unused.
+    // Charge memory for the transaction's conditions and steps, but no more than the pool's size minus the body, which
+    // is already charged. Any transaction can then run when the pool is otherwise unused.
     let charged_bytes = uncharged_capacity.min(entries * ENTRY_OVERHEAD_BYTES);
     let _entries = gateway.budget.requests.try_reserve(charged_bytes).map_err(|full| ApiError::for_key("", full))?;
     let _in_flight = gateway.admit("txn").map_err(|full| ApiError::for_key("", full))?;
@@ -47,7 +47,8 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     let executed = gateway.transact(program, id).await?;
     let branch = if executed.conditions_held { then } else { otherwise };
     encode_response(gateway, executed, &branch).map_err(|full| match branch.has_write {
-        // The writes are already applied, so report an unknown outcome. A 503 would claim that nothing happened.
+        // The transaction's writes are already applied, so report an unknown outcome. Status 503 would tell the client
+        // that nothing happened.
         true => {
             Error::from(full).partially_applied("the transaction is done, but its response could not be sent").into()
         }

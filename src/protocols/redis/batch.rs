@@ -39,7 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 pub(super) struct CommandBatch {
     pub gateway: Gateway,
     /// The number of lanes (independent command sequences of the pipeline) that are running concurrently. The lanes
-    /// share the [`UNCHARGED_BYTES`] that a connection may hold without reserving memory.
+    /// share the [`BYTES_WITHOUT_RESERVATION_MAX`] that a connection may hold without reserving memory.
     pub running_lanes: usize,
     /// The connection's adaptive pipeline limits, which are carried over to its next batch.
     pub pipeline_limits: PipelineLimits,
@@ -248,7 +248,7 @@ impl CommandBatch {
     }
 
     /// Returns whether a reply of `bytes` bytes needs a memory reservation, because it exceeds its share of the
-    /// [`UNCHARGED_BYTES`] that a connection may hold without one.
+    /// [`BYTES_WITHOUT_RESERVATION_MAX`] that a connection may hold without one.
     pub fn needs_reservation(&self, bytes: usize) -> bool {
         bytes * self.running_lanes > BYTES_WITHOUT_RESERVATION_MAX
     }

@@ -111,7 +111,7 @@ struct PendingRequests {
     requests: Vec<Request>,
     /// The memory in bytes used by `requests`, and by the commands and watched keys waiting for `EXEC`.
     bytes: usize,
-    /// The memory reservation for `bytes` and the parser's partial request, minus the [`UNCHARGED_BYTES`] that a
+    /// The memory reservation for `bytes` and the parser's partial request, minus the [`BYTES_WITHOUT_RESERVATION_MAX`] that a
     /// connection may hold without one.
     memory: Reservation,
 }
@@ -197,9 +197,9 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
                 0 => socket.read().await?,
                 _ => within(&gateway.env, IDLE_TIMEOUT, socket.read()).await.ok_or(DisconnectReason::IdleTimeout)??,
             };
-            // After a script with an unknown outcome, keep the connection open briefly. django-redis then repeats the
-            // increment with plain commands, which `Session::reject_script_fallback` can reject only if they arrive on
-            // this connection.
+            // After a script with an unknown outcome, keep the connection open briefly. If its increment script fails,
+            // the django-redis client repeats the increment with plain commands, which could count twice.
+            // `Session::reject_script_fallback` can reject these commands only if they arrive on this connection.
             let expects_more = is_pipeline || session.is_script_outcome_unknown();
             if !(is_open || expects_more && socket.read_with_short_timeout().await) {
                 return Ok(());

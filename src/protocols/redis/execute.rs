@@ -85,8 +85,9 @@ impl CommandBatch {
         if !write.when.holds(version) || self.write_if_version(version, write.clone()).await? {
             return Ok(Some(reply));
         }
-        // The conditional write lost a race, and might lose every retry. Wait for enough memory to write
-        // unconditionally.
+        // Another client changed the key between the read and the conditional write, and that could happen on every
+        // retry. So wait for enough memory to hold an old value of the maximum size, which lets the caller write
+        // without a version check.
         drop(reply);
         *memory = Reservation::default();
         if !may_reserve {

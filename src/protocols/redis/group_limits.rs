@@ -66,7 +66,7 @@ pub(super) struct PipelineLimits {
     across_shards: KeyLimit,
 }
 
-/// The maximum number of keys in a group of pipelined commands, as a fixed-point number scaled by [`LIMIT_SCALE`].
+/// The maximum number of keys in a group of pipelined commands, as a fixed-point number scaled by [`FIXED_POINT_SCALE`].
 #[derive(Clone, Copy, Debug)]
 struct KeyLimit(usize);
 

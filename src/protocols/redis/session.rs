@@ -198,7 +198,8 @@ impl Session {
         if std::mem::take(&mut self.is_script_outcome_unknown)
             && matches!(command, Command::OnKeys(CommandName::Exists, _))
         {
-            // Avoid `LOADING`, which redis-py may retry automatically.
+            // Use the error code `NOTDONE` rather than `LOADING`, because redis-py may retry a command automatically
+            // after `LOADING`.
             let reason = "the outcome of the script before it is unknown";
             return Err(Reply::Error(format!("NOTDONE the command did not happen, and may be tried again: {reason}")));
         }

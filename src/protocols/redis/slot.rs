@@ -151,7 +151,8 @@ impl WorkingKey {
 /// Returns the remaining time of `ttl` in milliseconds, or `None` if it never expires.
 pub(super) fn millis_left(ttl: Ttl, clock: CommandClock) -> Option<u64> {
     match ttl {
-        // The store caps the remaining time at its maximum TTL, so compute it from the absolute expiry.
+        // The expiry is further away than the longest TTL that the store supports, so the stored remaining time is
+        // capped. Compute the real one from the absolute expiry.
         Ttl::Until { expires_at_ms, .. } if expires_at_ms > clock.unix_millis + Ttl::MILLIS_MAX => {
             Some(expires_at_ms - clock.unix_millis)
         }

@@ -175,8 +175,8 @@ impl CommandBatch {
                 let ObservedKey { found, revision, .. } =
                     observed.remove(&key).expect("every changed key was read first");
                 let version = found.map(|found| found.version);
-                // The commands created the key and deleted it again. Take the lock, since a plain delete of a missing
-                // key would leave no trace for `WATCH`.
+                // The commands created the key and deleted it again. Run the transaction again with the key locked,
+                // since committing it as a plain delete of a missing key would leave no change for `WATCH` to detect.
                 if version.is_none() && change == Change::Remove {
                     is_optimistic = false;
                     continue;
@@ -325,8 +325,9 @@ impl CommandBatch {
         Ok(outcome)
     }
 
-    /// Charges the values that the commands have generated to the request pool, as if the client had sent them, since a
-    /// small command can produce a large value. On failure, returns the number of bytes that `values` has to reserve.
+    /// Reserves memory in the node's request pool for the values that the commands have generated, as if the client had
+    /// sent them, since a small command can produce a large value. `values` holds the reservation. If the pool lacks
+    /// the memory, returns the number of bytes that are needed.
     fn reserve_generated_values(
         &self,
         transaction: &Transaction,

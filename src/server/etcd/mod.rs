@@ -142,8 +142,8 @@ impl DynHandler for Handler {
     }
 }
 
-/// Resumes the lease timers as soon as the cluster is available. Opening the port does not by itself reserve the
-/// layer's key range.
+/// Resumes the expiry of etcd leases as soon as the cluster is available. This does not reserve the etcd layer's key
+/// range, so merely opening the etcd port does not either.
 async fn resume_leases(gateway: Gateway, layer: Arc<Layer>) {
     while layer.start_lease_expiry_tasks().await.is_err() {
         gateway.env.sleep(RETRY_DELAY).await;

@@ -77,8 +77,8 @@ impl Client {
             UserSyncResult::ProphetUnavailable if has_password => {
                 return Err(Status::unavailable("cannot check whether the cluster has users: Prophet is unavailable"));
             }
-            // In a cluster without users, any client may have a certificate, and must still be served while Prophet is
-            // down.
+            // The client sent no password, so serve it without the check. A client may present a certificate even in a
+            // cluster without users, and such a cluster must keep serving while Prophet is down.
             UserSyncResult::ProphetUnavailable => self.has_checked_users.store(true, Relaxed),
         }
         Ok(())
@@ -156,7 +156,8 @@ impl matrixkv_etcd::Caller for EtcdCaller {
             let mut failed = None;
             let call = call.map(|outcome| outcome.map_err(|status| metrics_error(failed.insert(status))));
             let outcome = self.gateway.measure_encoded(kind, key, bytes, call).await;
-            // If `failed` is not set, the gateway itself rejected the call, because the node is not serving keys.
+            // `failed` holds the error of the etcd call. If it is not set, the error comes from the gateway, which
+            // rejected the call because the node is not serving keys.
             outcome.map_err(|error| failed.unwrap_or_else(|| super::error::to_layer_error(error).into()))
         }
         .boxed()

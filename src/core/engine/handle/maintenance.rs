@@ -27,8 +27,9 @@ const FLUSH_DONE_AT_FILL: f64 = 0.7;
 /// Local leaders then delay new writes. The remaining space is for raft entries that are already in flight, and for
 /// those from leaders on other nodes.
 const LATE_FLUSH_WAL_FILL_LEVELS: (f64, f64) = (0.35, 0.85);
-/// The fill levels of the active WAL segment above which a flush is overdue, at the start and at the end of the flush.
-/// This second limit is needed because leaders on other nodes do not slow down for a late flush.
+/// A flush is overdue if the active WAL segment is fuller than a limit. This pair holds that limit at the start and at
+/// the end of the flush. It is needed in addition to [`LATE_FLUSH_WAL_FILL_LEVELS`], because a late flush slows down only local
+/// leaders, not those on other nodes.
 const FLUSH_OVERDUE_AT_FILL: (f64, f64) = (0.55, 0.85);
 
 /// Flushes and format upgrades.
@@ -132,7 +133,7 @@ impl Engine {
         self.memtable().tables().index.as_ref().is_some_and(|index| !index.is_complete())
     }
 
-    /// Adds the next portion of older rows to the index of rows with locks and TTLs, see [`Self::must_index`]. Does
+    /// Adds the next portion of older rows to the index of rows with locks and TTLs, see [`Self::is_index_incomplete`]. Does
     /// nothing while a flush is in progress.
     pub fn build_index_step(&self) -> Result<(), EngineError> {
         self.with_tree(|tree| {

@@ -296,7 +296,8 @@ fn may_resume(wal: &WalFile, recovered: &[RecoveredSegment], sizes: &EngineOptio
     let row_fill = |recovered: &RecoveredSegment| {
         layers::weighted_rows(&recovered.rows, keys_per_row) as f64 / sizes.segment_rows as f64
     };
-    // The segment limits may have been lowered since these batches were written.
+    // Check that the recovered batches still fit into a WAL segment, whose limits may have been lowered since they were
+    // written.
     let fits = |recovered: &RecoveredSegment| {
         row_fill(recovered) <= 1.0 && record::encoded_len(&recovered.rows) <= wal.segment_limit()
     };

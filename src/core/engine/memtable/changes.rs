@@ -61,8 +61,8 @@ impl Changes {
         }
     }
 
-    /// Restores the `earlier` change of the row at an index. If there is none, the row is removed and the last row
-    /// moves to its index.
+    /// Undoes a change to the row at `index` by restoring the `earlier` change. If there was no earlier change, removes
+    /// the row, and moves the last row to `index`.
     pub fn restore(&mut self, index: usize, earlier: Option<Option<Bytes>>) {
         if let Some(earlier) = earlier {
             self.rows[index] = earlier;

@@ -31,8 +31,8 @@ pub fn add(layer: &mut Layer, changes: BatchChanges) {
 }
 
 /// Merges `changes` into a layer that no flush has started to write, and returns the size in bytes of the changes that
-/// this eliminates. Unlike in [`add`], inserting a new row and then deleting it cancel out, so most raft entries cost a
-/// flush nothing.
+/// this eliminates. Unlike in [`add`], inserting a new row and then deleting it cancel out. Most raft log entries are
+/// deleted again before the next flush, which then does not have to write them.
 pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
     let mut eliminated_bytes = 0;
     for (table, changes) in changes {
@@ -89,7 +89,7 @@ pub fn keys_per_weighted_row(are_deferred: bool) -> usize {
 }
 
 /// Estimates the number of B-tree pages that flushing `layer` writes, as a weighted count of its rows. Raft state rows
-/// and log entries share pages, so they weigh less than one. `keys_per_row` user keys together weigh one, because a
+/// and log entries share pages, so they weigh less than one. `keys_per_weighted_row` user keys together weigh one, because a
 /// flush that is short of disk space can leave some of them in a sorted run.
 pub fn weighted_rows(layer: &Layer, keys_per_row: usize) -> usize {
     let per_page = |table: &Table| match table {

@@ -185,7 +185,7 @@ impl Memtable {
         self.tables.clone()
     }
 
-    /// Installs `tables` as the new flushed state. If `has_frozen` is set, they durably contain all frozen layers,
+    /// Installs `tables` as the new flushed state. If `has_frozen_segment` is set, they durably contain all frozen layers,
     /// which are then dropped.
     pub fn install_flushed(&mut self, tables: Arc<FlushedTables>, has_frozen: bool) {
         if has_frozen {

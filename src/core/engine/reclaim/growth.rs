@@ -12,12 +12,12 @@ use crate::{
 
 /// The factor by which a flush may hold more keys increases by one for every this many bytes of the data file.
 const FILE_BYTES_PER_FLUSH_GROWTH_STEP: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
-/// The minimum number of WAL segment bytes per key. This caps the number of keys in a flush, so that their memory
-/// overhead does not greatly exceed the size of a segment.
+/// The minimum number of bytes that a WAL segment must have for each key that it may hold. This caps the number of keys
+/// in a flush, so that their memory overhead does not greatly exceed the size of a segment.
 const KEY_BYTES_MIN: usize = 64;
-/// The free disk pages that are required per row before the row limit of a WAL segment is raised. One row of that limit
-/// stands for two keys, each of which may split a page, and two segments may be waiting for a flush. The rest is a
-/// margin for the time until free space is next checked.
+/// The number of free disk pages that a WAL segment needs per row of its row limit before that limit is raised. Each
+/// such row stands for two keys, each key may split a B-tree page, and two segments may be waiting for a flush. The
+/// remaining pages are a safety margin, since free space is checked only periodically.
 const FREE_PAGES_PER_ROW_MIN: u64 = 16;
 
 /// Returns the multiplier on the number of user keys that a segment may hold. `spare_bytes` is the free disk space

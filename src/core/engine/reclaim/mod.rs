@@ -149,12 +149,12 @@ impl Reclaimer {
             None => return Ok((0, None)),
         };
         if pages_before == 0 && is_low_on_space {
-            // After a restart the number of free pages in the redb file is unknown. On a nearly full disk they decide
-            // whether the store accepts writes, so count them exactly.
+            // After a restart, the number of free pages in the redb file is unknown. Count them exactly if the disk is
+            // nearly full, because they then determine whether the store has room for writes.
             calibrate_size_ratio(tree, *backlog, live, tree.bytes_used()?)?;
         } else if pages != pages_before {
-            // A file whose size has just changed has no free pages: it grows only when it runs out, and a rewrite
-            // leaves none.
+            // The file's size has just changed, so assume that all its pages are in use: redb grows a file only when it
+            // has no free pages, and a rewrite leaves none either.
             calibrate_size_ratio(tree, *backlog, live, pages)?;
         }
         // Compute how much reclaimable space the last shrink job left, using the live size from when that job started.
@@ -168,24 +168,26 @@ impl Reclaimer {
         let is_idle = count_unchanged(&mut self.last_backlog_rows_and_age, backlog.rows) == CHECKS_UNTIL_IDLE;
         let shrink_job = |live_share| Some(ShrinkJob::new(live, self.slack_bytes_max, self.reserve, live_share));
         let growth = slack - self.slack_floor;
-        // The disk is low on space, so shrink whenever it can help. With less than half of the disk reserve free, the
-        // store accepts no log entries, so rows are rarely deleted. A shrink job needs space for its own flush, so it
-        // then runs only if the reclaimable space has grown.
+        // When the disk is low on space, run a shrink job whenever it can help. The exception is when less than half of
+        // the disk reserve is free. The store then accepts no log entries, so rows are rarely deleted and a job has
+        // little to gain. In that state, run one only if the reclaimable space has grown, and the disk has room for the
+        // job's own flush.
         if is_low_on_space {
             let has_gain = available >= self.reserve / 2
                 || available >= space_needed_for_flush(*backlog, self.reserve) && growth > 0;
             return Ok((slack, shrink_job(LOW_SPACE_GC_LIVE_RATIO).filter(|_| has_gain)));
         }
-        // Retry a postponed rewrite as soon as it can no longer wait. The space that it would reclaim is already part
-        // of `slack_floor`, so the check for growth below might never trigger it.
+        // Start a postponed rewrite as soon as it can no longer wait. The check below might never start it: that check
+        // considers only the reclaimable space gained since the last shrink job, and the space that this rewrite would
+        // free was already there (`slack_floor`).
         if self.is_rewrite_postponed && !may_postpone(tree, pages, available, self.reserve) {
             return Ok((slack, shrink_job(GC_LIVE_RATIO)));
         }
         // Detect a bulk deletion: a rewrite during one would copy rows that are about to be deleted.
         let live_before = std::mem::replace(&mut self.last_live_bytes, live).rows;
         let is_falling = live.rows < live_before - live_before / BULK_DELETE_THRESHOLD_DIVISOR;
-        // Under load, shrink only if over half of the space is reclaimable, because regular flushes collect garbage at
-        // a third of the cost of a shrink job.
+        // Under load, run a shrink job only if over half of the occupied space is reclaimable. Below that, leave the
+        // work to regular flushes, which reclaim space at a third of the cost.
         if growth > self.slack_bytes_max.max(occupied / SHRINK_AGAIN_SIZE_DIVISOR)
             && (is_lightly_loaded || slack > occupied / 2 && !is_falling)
         {

@@ -30,9 +30,12 @@ use crate::{
 /// A file is rewritten only if its wasted space exceeds the estimated size of the copy divided by this number.
 const WASTED_SPACE_DIVISOR: u64 = 3;
 
-/// Returns whether the rewrite of a file that occupies `pages` bytes can wait until views have released the files that
-/// earlier rewrites replaced. It can only while the disk has ample space: enough for the copy even if the file grows,
-/// and well above 1.25 times the reserve, below which the store would drop its long-lived views.
+/// Returns whether the rewrite of a file that occupies `pages` bytes can be postponed until views have released the
+/// files that earlier rewrites replaced.
+///
+/// Postponing requires ample disk space. There must be room for the rewritten copy even if the file grows meanwhile.
+/// Free space must also stay well above 1.25 times the disk reserve, because below that the store drops its long-lived
+/// views.
 pub(super) fn may_postpone(tree: &Tree, pages: u64, available: u64, reserve: u64) -> bool {
     tree.bytes_of_old_files() > 0 && available / 2 > reserve.saturating_add(pages)
 }
@@ -58,7 +61,8 @@ enum ShrinkStep {
     CollectGarbage {
         /// The last flush that had started when the job began.
         flush_at_start: FlushNumber,
-        /// The job proceeds only once the sorted runs of this flush and all earlier ones are merged into the B-tree.
+        /// The shrink job proceeds only once the sorted runs of this flush, and of all earlier flushes, are merged into
+        /// the B-tree.
         awaited_flush: FlushNumber,
     },
     Rewrite,
@@ -139,7 +143,8 @@ impl ShrinkJob {
         Ok(())
     }
 
-    /// Clears the scrub's pending flush request, if this job has completed it.
+    /// If the scrub has requested a flush as a repair, and this job has completed that flush, marks the request as
+    /// done.
     pub(in crate::engine) fn report_to_scrub(&self, scrub_repairs: &ScrubRepairs) {
         // A requested rewrite is not cleared here, because the job may have abandoned it for lack of space. It is
         // cleared when the file is replaced.
@@ -159,8 +164,9 @@ impl ShrinkJob {
         flush_at_start: FlushNumber,
         awaited: FlushNumber,
     ) -> Result<ShrinkStep, EngineError> {
-        // Relocating values may free nothing: an old view pins the collected extents, and a file system without holes
-        // keeps them too. So leave enough space to flush later deletions.
+        // Collecting garbage copies live values to new extents, and may free no space in return: an old view may still
+        // pin the collected extents, and a file system that cannot punch holes never releases them. So collect only if
+        // enough space is free to flush later deletions.
         let needed = self.reserve / 4 + (tree.engine_options().segment_bytes as u64).min(self.reserve / 4);
         let has_space = disk.space(parent_dir(path)).map_err(EngineError::disk)?.available >= needed;
         planted!(GcUsesLastSpace, let has_space = true);
@@ -188,13 +194,15 @@ impl ShrinkJob {
         let before = occupied_bytes(disk, path)?;
         let available = disk.space(parent_dir(path)).map_err(EngineError::disk)?.available;
         if !tree.is_rewriting() {
-            // With less than five eighths of its disk reserve free, a store rejects writes even if its file has many
-            // free pages. Only a rewrite returns those pages to the disk, so the copy may then use all free space
-            // except what a flush needs.
+            // Decide how much disk space the rewrite must leave free: normally half of the disk reserve. But with less
+            // than five eighths of the reserve free, the store rejects writes even if its file has many free pages, and
+            // only a rewrite returns those pages to the disk. The rewrite may then use all free space except what a
+            // flush needs.
             let kept = if available < self.reserve / 8 * 5 { flush_bytes } else { self.reserve / 2 };
             let rows = live_tree_bytes(tree, self.live)?;
             let needed = FILE_TO_ROW_BYTES_RATIO * rows;
-            // The copy has full leaves, so it is at least as dense as this file has ever been.
+            // Estimate the size of the rewritten file from the lowest ratio of file bytes to row bytes seen so far. A
+            // rewrite fills every leaf page, so its result is at least that dense.
             let copy = (rows as f64 * tree.size_ratio()) as u64;
             let slack_max = if available < self.reserve { self.reserve / 16 } else { u64::MAX };
             let is_wasteful =
@@ -216,7 +224,8 @@ impl ShrinkJob {
         if available < flush_bytes {
             tree.abandon_rewrite();
             if self.scrub_repair == ScrubRepair::Rewrite {
-                // The copy needed more space than estimated, so the next attempt waits for more than this one had.
+                // The rewrite ran out of disk space, so the estimate was too low. Make the next attempt wait for more
+                // free space than this one had.
                 scrub_repairs.set_space_needed(available + occupied_bytes(disk, &temp_path(path))? + self.reserve / 2);
             }
             return disk.remove(&temp_path(path)).map(|()| ShrinkStep::Done).map_err(EngineError::disk);

@@ -72,8 +72,8 @@ pub fn live_tree_bytes(tree: &Tree, live: LiveBytes) -> Result<u64, EngineError>
         + tree.tables().keys_in_tree()? * ROW_OVERHEAD_BYTES as u64)
 }
 
-/// Updates the tree's estimate of file bytes per row byte, given that the flushed live rows fit in `pages` bytes of the
-/// redb file.
+/// Updates the tree's estimate of how many bytes of the redb file one byte of row data takes. `pages` is the number of
+/// file bytes that the flushed live rows are known to fit into.
 pub fn calibrate_size_ratio(tree: &mut Tree, backlog: Backlog, live: LiveBytes, pages: u64) -> Result<(), EngineError> {
     let frozen = if backlog.has_frozen_segment { tree.engine_options().segment_bytes } else { 0 };
     let unflushed = tree.tables().deferred.bytes() + frozen + backlog.bytes;

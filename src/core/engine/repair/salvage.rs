@@ -56,7 +56,8 @@ impl Salvage {
             let mut after = RunChunks::new();
             let has_gap = read_run_chunks(&open(Arc::default())?, false, &mut before).is_err();
             if has_gap {
-                // Read backwards from the end. This also fails at the corruption, so ignore the error.
+                // The forward read stopped at a corrupt page. Read backwards from the end, to get the rows after that
+                // page. This read is expected to fail at the corruption too, so ignore its error.
                 let _ = read_run_chunks(&open(Arc::default())?, true, &mut after);
             }
             let flushes_with_slice = before.keys().chain(after.keys()).filter(|(_, nth)| *nth == END_MARKER_CHUNK);
@@ -113,8 +114,9 @@ fn decode_partial_runs(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<DeferredRow
             let rows = Vec::from_iter(std::iter::from_fn(|| {
                 DeferredRow::decode(&mut rest).filter(|row| row.flush.0 == *flush)
             }));
-            // If the start of the run is lost, its end is intact. So accept an offset only if the rows parsed from
-            // there are sorted and end exactly at the end of the run.
+            // If the start of the sorted run is lost, the offset of its first complete row is unknown, but the run's
+            // end is intact. Accept a candidate offset only if the rows parsed from it are sorted, and end exactly
+            // where the run ends.
             let end = start + rows.iter().map(DeferredRow::bytes).sum::<usize>();
             (*has_start || end == bytes.len() && rows.is_sorted_by_key(|row| row.key)).then_some(rows)
         };

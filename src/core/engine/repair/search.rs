@@ -40,7 +40,7 @@ pub struct ValueSearch {
 }
 
 impl ValueSearch {
-    /// Creates a search for all `ids` in a single pass. `header_of` extracts the header of a row.
+    /// Creates a search for all `ids` in a single pass. `extract_row_header` extracts the header of a row.
     pub fn new(ids: impl IntoIterator<Item = ValueId>, header_of: fn(&[u8]) -> &[u8]) -> ValueSearch {
         let mut wanted = BTreeMap::<Bytes, BTreeSet<ValueId>>::new();
         for id in ids {

@@ -362,8 +362,9 @@ impl StorageBackend for Backend {
         if is_aligned(offset, data.len()) {
             return self.record_error(self.write_blocks(offset as usize / BLOCK_BYTES, data));
         }
-        // A partial block, such as the header, must be read before it is written. That read must block even on a
-        // non-blocking thread: redb's readers also write out buffered pages, under a mutex that unwinding would poison.
+        // A partial block, such as the header, must be read before it is written. That read must wait for the disk even
+        // on a non-blocking thread, where a cache miss normally unwinds out of redb. redb also writes out buffered
+        // pages during reads, and holds a mutex meanwhile that unwinding would poison.
         let write = || {
             self.with_covering_blocks(offset, data.len(), UnwrittenBlockPolicy::Accept, |first, blocks, bytes| {
                 blocks[bytes].copy_from_slice(data);

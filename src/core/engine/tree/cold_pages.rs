@@ -49,7 +49,7 @@ thread_local! {
     /// (descending) key in [`NEAREST_KEY`].
     static NEAREST_KEY_DIRECTION: Cell<Order> = const { Cell::new(Order::Ascending) };
     /// Of the stored keys that the last B-tree lookup compared its key with, the nearest one in the direction
-    /// [`BOUND_DIRECTION`]. An equal key counts as greater.
+    /// [`NEAREST_KEY_DIRECTION`]. An equal key counts as greater.
     static NEAREST_KEY: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
 }
 
@@ -132,8 +132,8 @@ impl redb::Value for ComparisonRecordingKey {
 impl redb::Key for ComparisonRecordingKey {
     fn compare(wanted: &[u8], stored: &[u8]) -> Ordering {
         let order = wanted.cmp(stored);
-        // A B-tree search only narrows its range, so the last key that it compares in the wanted direction is the
-        // nearest.
+        // Record the stored key if it lies in the scan's direction from the wanted key. Each comparison narrows a
+        // B-tree search, so the last key recorded is the nearest one in that direction.
         if order.is_le() == (NEAREST_KEY_DIRECTION.get() == Order::Ascending) {
             NEAREST_KEY.with_borrow_mut(|bound| stored.clone_into(bound.get_or_insert_default()));
         }

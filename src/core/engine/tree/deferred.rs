@@ -67,7 +67,7 @@ impl<'a> DeferredRow<'a> {
 pub struct Run {
     flush: FlushNumber,
     bytes: Vec<u8>,
-    /// The offset of every [`FENCE_ROWS`]-th row, for binary search.
+    /// The offset of every [`ROWS_PER_INDEX_KEY`]-th row, for binary search.
     sampled_row_offsets: Vec<u32>,
 }
 
@@ -122,7 +122,7 @@ impl Run {
 #[derive(Clone, Copy)]
 #[repr(C, packed)]
 struct Slot {
-    /// The number of the run that contains the row, see [`DeferredRows::first_run`].
+    /// The number of the run that contains the row, see [`DeferredRows::first_run_number`].
     run: u32,
     offset: u32,
     /// A one-byte hash of the key, which lets a lookup skip most other rows without reading them.
@@ -144,7 +144,7 @@ pub struct DeferredRows {
     /// The number of the first run in `runs`. Runs are numbered consecutively, starting from zero at each startup.
     first_run_number: u32,
     slots: Vec<Slot>,
-    /// A sparse index for binary search: the key of every [`FENCE_ROWS`]-th entry of `slots`.
+    /// A sparse index for binary search: the key of every [`ROWS_PER_INDEX_KEY`]-th entry of `slots`.
     sparse_index_keys: Vec<Key>,
     /// The total encoded size in bytes of the rows in `slots`.
     bytes: usize,
@@ -189,7 +189,8 @@ impl DeferredRows {
         all.with_slots(slots)
     }
 
-    /// Installs `slots` as the locations of the unmerged rows, and drops the oldest runs to which no slot points.
+    /// Sets `slots` as the locations of the rows that are not merged into the B-tree yet, and drops the oldest sorted
+    /// runs if no slot points into them.
     fn with_slots(mut self, mut slots: Vec<Slot>) -> DeferredRows {
         slots.shrink_to_fit();
         self.sparse_index_keys = slots.iter().step_by(ROWS_PER_INDEX_KEY.get()).map(|slot| Key::new(self.row_at(*slot).key)).collect();

@@ -21,8 +21,8 @@ const DENSE_STRETCH_ROWS: Threshold<usize> = threshold!("dense-rows", 256);
 /// The number of rows at the start of a group that are sampled to decide whether the whole group is adjacent in the
 /// B-tree. Checking all of them would make a bulk deletion read every row one more time.
 const SAMPLE_ROWS: usize = 16;
-/// The number of unchanged B-tree rows that may lie between the rows of a flush for these to still count as adjacent,
-/// in addition to one for each existing row that the flush changes there.
+/// How many unchanged B-tree rows may lie among a group of flushed rows that still counts as adjacent in the B-tree.
+/// Each existing row that the group changes allows one more unchanged row.
 const UNCHANGED_ROWS_BETWEEN_MAX: usize = 4;
 
 /// Returns, for each of these sorted rows of [`Table::Data`], whether it is dense: adjacent to other changed rows, so
@@ -30,8 +30,8 @@ const UNCHANGED_ROWS_BETWEEN_MAX: usize = 4;
 pub fn find_dense_rows(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineError> {
     let length = DENSE_STRETCH_ROWS.get();
     let mut are_dense = vec![false; rows.len()];
-    // Prefetch only the first leaf of each group of rows, which is enough to recognise that the rows are scattered over
-    // the B-tree.
+    // For each group of rows, prefetch only the B-tree leaf of its first row. If the group is scattered over the
+    // B-tree, that one leaf is enough to show it.
     before.btree_table(Table::Data).prefetch(rows.chunks_exact(length).map(|stretch| &stretch[0].1[..]).collect())?;
     let mut follows_dense = false;
     for (stretch, are_dense) in rows.chunks(length).zip(are_dense.chunks_mut(length)) {
@@ -53,7 +53,8 @@ pub fn find_dense_rows(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>
     Ok(are_dense)
 }
 
-/// Returns whether `stretch` changes most of the B-tree's rows between its first and last key.
+/// Returns whether the sorted rows in `stretch` are dense: whether they change most of the B-tree rows that lie between
+/// their first and last key.
 fn is_dense(stretch: &[Row], before: &FlushedTables) -> Result<bool, EngineError> {
     let end = KeyRange::of_key(&stretch[stretch.len() - 1].1).end;
     let mut tree = before.btree_table(Table::Data).cursor(&stretch[0].1, &end);

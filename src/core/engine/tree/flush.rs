@@ -46,15 +46,15 @@ const TREE_STEP_BYTES_MAX: usize = 256 << 10;
 /// cache.
 const CHUNK_BYTES_MAX: usize = 120 << 10;
 /// Values longer than this many bytes go to the value log. For small segments the threshold is lower: the segment size
-/// divided by [`INLINE_VALUE_DIVISOR`].
+/// divided by [`INLINE_VALUE_SEGMENT_DIVISOR`].
 const INLINE_VALUE_BYTES_MAX: usize = 256;
 const INLINE_VALUE_SEGMENT_DIVISOR: usize = 1024;
 /// A flush garbage-collects the value log extents whose live fraction is at most this. A higher value saves space, but
 /// costs more writes.
 const GC_LIVE_RATIO: f64 = 0.375;
-/// The target ratio of keys in the B-tree to [deferred](super::deferred) keys, which wait in sorted runs. At this
-/// ratio, a flush merges more than ten rows into each page that it touches. Deferring more rows would save writes, but
-/// their old values would be recognised as garbage later.
+/// The target number of keys in the B-tree for each [deferred](super::deferred) key, which waits in a sorted run. At
+/// this ratio, a flush merges more than ten rows into each page that it touches. Deferring more rows would save writes,
+/// but would delay recognising the values that they replace as garbage.
 const TREE_KEYS_PER_DEFERRED_KEY: f64 = 6.0;
 /// However small the B-tree is, the sorted runs may hold the rows of this many flushes before they are merged.
 const SORTED_RUN_FLUSHES_MIN: f64 = 3.0;
@@ -99,8 +99,8 @@ enum FlushPhase {
     CollectGarbage(usize),
     /// Writing long values to a new extent. Holds the extent's offset, and the end of what has been written.
     WriteValues(u64, u64),
-    /// Writing rows to redb. Holds the new sorted run of this flush, the key spans of the rows that it merges from the
-    /// runs into the B-tree, and the rows that remain unmerged afterwards.
+    /// Writing rows to redb. Holds three things: the new sorted run of this flush, the key spans that this flush merges
+    /// from the sorted runs into the B-tree, and the rows that will still be in sorted runs afterwards.
     WriteTree(Arc<Run>, Vec<Span>, Arc<DeferredRows>),
 }
 
@@ -191,7 +191,8 @@ impl Flush {
     /// live fraction of at most `share`. Returns whether any were selected.
     pub fn select_sparse_extents(&mut self, tree: &Tree, share: f64, before: FlushNumber) -> bool {
         let before = self.base_tables.deferred.oldest_flush.unwrap_or(self.number).min(before);
-        // Limit the selection so that the live values to relocate take at most one segment.
+        // Limit the total size of the selected extents, so that the live values which must be moved out of them take no
+        // more space than one WAL segment.
         self.gc_extents = tree.extents.gc_candidates(before, share, (self.segment_bytes as f64 / share / 2.0) as u64);
         self.steps_done_and_total.1 += 2 * self.gc_extents.len();
         !self.gc_extents.is_empty()
@@ -263,7 +264,8 @@ impl Flush {
                 let Some(pointer) = pointer.filter(|pointer| pointer.offset == record.offset) else { continue };
                 if !pointer.matches_hash(&key, record.value) {
                     probe!(Engine, "a collection passes over a damaged value");
-                    // A corrupt value stays live, and so pins its extent until it is repaired or overwritten.
+                    // Do not move a corrupt value. It stays live in its value log extent, which cannot be freed until
+                    // the value is repaired or overwritten.
                     values.report_corruption(table, &key, &pointer);
                     continue;
                 }
@@ -308,9 +310,10 @@ impl Flush {
         Ok(end)
     }
 
-    /// Moves the user keys of this flush into a new sorted run, and instead takes a range of adjacent rows out of all
-    /// runs to write to the B-tree. That range is sized so that the runs converge on their limit: a fixed fraction of
-    /// the keys in the B-tree, and at most `bytes_max` bytes.
+    /// Puts the user keys of this flush into a new sorted run instead of the B-tree. In exchange, the flush takes one
+    /// contiguous key range out of all sorted runs, and writes that to the B-tree. The range is sized so that the total
+    /// size of the runs converges on a limit: a fixed fraction of the keys in the B-tree, and at most `bytes_max`
+    /// bytes.
     fn move_user_keys_to_run(&mut self, bytes_max: usize) -> Result<(), EngineError> {
         let keys =
             self.rows.partition_point(|row| row.0 < Table::Data)..self.rows.partition_point(|row| row.0 <= Table::Data);
@@ -324,8 +327,9 @@ impl Flush {
         let rows = scattered.map(|((_, key, value), _)| (&key[..], value.as_deref()));
         let run = Arc::new(Run::new(self.number, rows));
         let by_rows = keys.len() as f64 * TREE_KEYS_PER_DEFERRED_KEY / self.base_tables.keys_in_tree()?.max(1) as f64;
-        // Multiply by two because a sorted run stays in memory for a whole sweep of the key space, while its average
-        // row is merged into the B-tree after half of one.
+        // A sorted run stays in memory until the flushes have swept the whole key space once, merging its rows into the
+        // B-tree. Its average row is merged halfway through that sweep, so the runs take twice the memory of their
+        // unmerged rows. Hence the factor of two.
         let mut by_bytes = 2.0 * run.encoded().len() as f64 / bytes_max as f64;
         // If most writes overwrite rows that are still in the sorted runs, a sweep of the key space takes longer than
         // estimated, and the runs exceed their memory limit. Merge twice as many rows to catch up.

@@ -31,7 +31,8 @@ pub struct FlushedTables {
     pub header_count: Option<u64>,
     /// The index of rows with locks and TTLs, or `None` if the file does not have one.
     pub index: Option<Index>,
-    /// Whether the file has the format [`FORMAT_VERSION`]. Only then are changed row headers stored separately.
+    /// Whether the file has the format [`FORMAT_VERSION`]. Only in that format is the changed header of a row stored
+    /// separately from its value.
     pub has_full_layout: bool,
 }
 

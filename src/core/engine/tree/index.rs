@@ -3,7 +3,7 @@
 //!
 //! The index is updated together with the B-tree, so it adds no cost to a commit, and a lock that is released before
 //! its flush is never indexed. It needs no raft command either: snapshots, splits and merges keep it correct simply by
-//! moving rows. A file from before format 14 is indexed incrementally, and [`UNINDEXED`] holds the next key until that
+//! moving rows. A file from before format 14 is indexed incrementally, and [`INDEX_BUILD_CURSOR`] holds the next key until that
 //! is done.
 //!
 //! Invariant: the index contains only keys of flagged rows in the B-tree, and all of them once it is complete (asserted
@@ -135,7 +135,8 @@ impl FlaggedKeys {
         }
     }
 
-    /// Returns the key at which the search of the next source, such as a memtable layer or the index, must stop.
+    /// Returns the key at which the search for flagged rows must stop in the next source that it reads, such as a
+    /// memtable layer or the index.
     pub(in crate::engine) fn end(&self) -> &[u8] {
         self.next_key.as_deref().unwrap_or(&self.end)
     }

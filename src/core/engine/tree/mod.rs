@@ -69,7 +69,7 @@ const VALUE_LOG_FORMAT: u64 = 12;
 const HEADERS_FORMAT_VERSION: u64 = 13;
 const INDEX_FORMAT: u64 = 14;
 /// At startup, the sorted runs (flushed rows not yet merged into the B-tree) are loaded into memory up to this multiple
-/// of [`EngineOptions::deferred_bytes`], because flushes may overshoot that limit.
+/// of [`EngineOptions::sorted_run_bytes_max`], because flushes may overshoot that limit.
 const SORTED_RUN_STARTUP_MEMORY_FACTOR: Threshold<usize> = threshold!("runs-at-start", 2);
 
 /// The engine's data files, and any flush or rewrite that is in progress on them.
@@ -97,14 +97,15 @@ pub enum CheckpointReason {
     /// A checkpoint at startup. It writes at most `tree_rows_max` rows to the B-tree, because each may split a full
     /// page.
     Startup { tree_rows_max: usize },
-    /// A batch does not fit in the WAL. This may happen repeatedly, with no regular flush in between, so the checkpoint
-    /// also collects garbage.
+    /// A batch is too large for the WAL, and is committed by a checkpoint instead. Such a checkpoint also collects
+    /// garbage, because many can occur in a row without a regular flush in between.
     Commit,
 }
 
 /// The result of one step of a flush.
 pub struct FlushProgress {
-    /// Whether the flush writes a WAL segment, as opposed to only merging sorted runs or relocating values.
+    /// Whether the flush writes the batches of a WAL segment to the data file. False if it only merges sorted runs into
+    /// the B-tree, or relocates values in the value log.
     pub has_batches: bool,
     /// The progress of the flush from 0 to 1, or `None` if this was the last step.
     pub fraction_done: Option<f64>,
@@ -184,7 +185,8 @@ impl Tree {
                 runs::remove_before(FlushNumber::MAX, &transaction).map_err(EngineError::disk)?;
             }
             transaction.commit().map_err(EngineError::disk)?;
-            // Drop the old version, which would keep redb from reusing the replaced pages.
+            // Reopen the tables to end the read transaction from before this commit. While it is open, redb cannot
+            // reuse the pages that the commit replaced.
             self.reopen_tables()?;
             if rows.is_empty() {
                 return Ok(());
@@ -257,7 +259,8 @@ impl Tree {
         format: u64,
         add_tables: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), EngineError> {
-        // Abandon any rewrite in progress, because its copy may already contain the old format version.
+        // Abandon any rewrite of the file that is in progress, because the copy that it is building may already record
+        // the old format version.
         self.rewrite = None;
         let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
         transaction.set_quick_repair(true);
@@ -414,7 +417,7 @@ impl Tree {
         self.lowest_file_to_row_bytes_ratio = self.lowest_file_to_row_bytes_ratio.min(ratio);
     }
 
-    /// Returns whether [`Self::release`] would free any space.
+    /// Returns whether [`Self::free_unreferenced_space`] would free any space.
     pub fn can_release_space(&self) -> bool {
         !self.is_flushing() && self.retired_storage.has_unreferenced()
     }

@@ -27,7 +27,8 @@ pub struct RetiredExtentsAndFiles {
     /// The offset of each freed extent, with the range of versions that can read it.
     RetiredStorage: BTreeMap<u64, Range<TreeVersion>>,
     replaced_files: Vec<ReplacedFile>,
-    /// The first version that uses the current redb file.
+    /// The first version of the tree (each flush creates one) that uses the current redb file. Older versions use files
+    /// that a rewrite has replaced.
     first_version_of_current_file: TreeVersion,
 }
 
@@ -61,8 +62,8 @@ impl RetiredExtentsAndFiles {
         self.replaced_files.push(ReplacedFile { _database: database, bytes, versions });
     }
 
-    /// Registers unused ranges of the value log at these offsets. No version can read them, so they can be released
-    /// immediately.
+    /// Registers the unused extents of the value log that start at `offsets`. No version of the tree refers to them, so
+    /// they can be released immediately.
     pub fn add_unused_extents(&mut self, offsets: Vec<u64>) {
         self.RetiredStorage.extend(offsets.into_iter().map(|offset| (offset, TreeVersion(0)..TreeVersion(0))));
     }

@@ -97,7 +97,8 @@ impl Rewrite {
 /// Copies the engine's internal tables: the WAL position, the startup count, the value log extents, and the sorted runs
 /// with their merge progress.
 fn copy_internal_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
-    // The headers and the index were written along with the rows. Create their tables in case they are empty.
+    // The entries of the header table and of the index were already written when the rows were copied. Create both
+    // tables here, in case no row had an entry in them.
     let names = Vec::from_iter(from.list_tables().map_err(EngineError::disk)?.map(|table| table.name().to_owned()));
     if names.iter().any(|name| name == Table::Headers.definition().name()) {
         to.open_table(Table::Headers.definition()).map_err(EngineError::disk)?;

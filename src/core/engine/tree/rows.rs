@@ -86,7 +86,8 @@ fn write_table(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWr
                 Some(_) => insert_into_gap(tree_table, &rows[first..], on_written)?,
                 None => remove_adjacent_rows(tree_table, &rows[first..], on_written)?,
             };
-            // A bulk attempt costs a lookup, so back off after one that found too few adjacent rows.
+            // Each attempt to write rows in bulk costs an extra B-tree lookup. If this one found too few adjacent rows,
+            // write the next `bulk_rows_min` rows individually before trying again.
             next_try = if next - first >= bulk_rows_min { next } else { next + bulk_rows_min };
             if next > first {
                 lookups += 1;
@@ -161,7 +162,7 @@ fn remove_adjacent_rows(
 
 /// Writes rows like [`write_rows`], and updates the live bytes in `extents`. `before` is the state of the file before
 /// the current flush. redb would read uncached leaves one at a time, so the leaves of many rows are first prefetched
-/// concurrently. Rows marked in `are_dense` are adjacent and skip the prefetch, because applying their commands has
+/// concurrently. Rows marked in `dense_row_flags` are adjacent and skip the prefetch, because applying their commands has
 /// just read the few leaves involved.
 pub fn write_rows_prefetched(
     transaction: &WriteTransaction,

@@ -1,7 +1,10 @@
-//! Persists the [deferred](crate::engine::tree::deferred) rows in redb. Each flush saves its own rows as a run, along
-//! with the first and last keys of its slice. From these, startup reconstructs which rows are still deferred. Without
-//! the slices, every startup would begin a new round, and a node that restarts more often than it completes a round
-//! would never free a run or an extent.
+//! Persists the [deferred](crate::engine::tree::deferred) rows, which are flushed but not yet merged into the B-tree,
+//! in redb. Each flush saves its own rows as a sorted *run*. It also saves the first and last keys of its *slice*, the
+//! adjacent deferred rows that it merges into the B-tree. From runs and slices, startup reconstructs which rows are
+//! still deferred.
+//!
+//! Successive slices sweep the key space. Without the stored slices, every startup would begin a new sweep, and a node
+//! that restarts more often than it completes a sweep would never free a run or a value log extent.
 //!
 //! Invariants:
 //! - redb holds the runs of all flushes, starting with the one that wrote the oldest deferred row (asserted in
@@ -32,7 +35,7 @@ use crate::{
 /// The redb table that holds the sorted runs in chunks, keyed by flush number and chunk number.
 pub const RUNS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
 /// The redb table that records how far the sorted runs have been merged into the B-tree. It maps each flush number to
-/// the flush that started the current sweep over the key space ([`DeferredRows::round_start`]), and to the key spans
+/// the flush that started the current sweep over the key space ([`DeferredRows::sweep_start_flush`]), and to the key spans
 /// that the flush merged.
 pub const MERGED_SPANS_TABLE: TableDefinition<u64, (u64, Vec<SpanKeys>)> = TableDefinition::new("slices");
 
@@ -42,7 +45,7 @@ type SpanKeys = (&'static [u8], &'static [u8]);
 /// one.
 const CHUNK_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
 /// The chunk number of the empty chunk that ends a stored run. Its presence records that the flush has also saved its
-/// row in [`SLICES`].
+/// row in [`MERGED_SPANS_TABLE`].
 pub const END_MARKER_CHUNK: u32 = u32::MAX;
 /// The number of chunks that are read ahead when a run is loaded.
 const READ_AHEAD_CHUNKS: u32 = 32;
@@ -84,8 +87,9 @@ fn truncated_run_error() -> redb::Error {
     redb::Error::Corrupted("a sorted run is truncated in the middle of a row".into())
 }
 
-/// Returns the rows of `runs` that still have to be merged into the B-tree: those that no later run overwrites, and
-/// that none of the `flushes_with_slice` has merged according to [`SLICES`].
+/// Returns the rows of the sorted `runs` that still have to be merged into the B-tree. A row is left out if a later run
+/// overwrites it, or if one of `flushes_with_slice` has already merged it. [`MERGED_SPANS_TABLE`] records the key spans that each
+/// of those flushes merged.
 pub fn still_deferred(
     transaction: &ReadTransaction,
     runs: Vec<Run>,

@@ -40,7 +40,8 @@ pub struct TreeTable {
     logical_table: Table,
     definition: Definition,
     transaction: Arc<ReadTransaction>,
-    /// The handle for prefetching, opened at the first cache miss. It is not kept if `rows` is `None`.
+    /// The handle for prefetching this table's pages, opened at the first cache miss. It is not cached here if the
+    /// table is reopened for each read, that is, if `rows` is `None`.
     page_loader: OnceLock<PageLoader>,
 }
 

@@ -12,7 +12,8 @@ pub const WAL_POSITION: TableDefinition<(), (u64, u64)> = TableDefinition::new("
 /// The redb table that counts startups, so that each one can resume the WAL with a unique record.
 pub const STARTUP_COUNT_TABLE: TableDefinition<(), u64> = TableDefinition::new("starts");
 
-/// Initialises a new file with its tables, the WAL `position` and the plain format.
+/// Initialises a new redb file: creates its tables, and records the WAL `position` and the format version of the plain
+/// layout, which has no value log.
 pub fn initialise(transaction: &WriteTransaction, position: WalPosition) -> Result<(), EngineError> {
     for table in Table::ALL {
         transaction.open_table(table.definition()).map_err(EngineError::disk)?;

@@ -26,8 +26,8 @@ impl RecentScanReads {
         let is_near = |read: &Range<u64>| {
             read.start <= page.end + ADJACENT_DISTANCE_BYTES_MAX && page.start <= read.end + ADJACENT_DISTANCE_BYTES_MAX
         };
-        // Ignore an earlier read of this same page. A scan also misses a page whose read is still in flight, which is
-        // no evidence of sequential access.
+        // Look for a recent read near this page, other than a read of the page itself. A scan can have a second cache
+        // miss on a page while its first read is still in flight, and that is no evidence of sequential access.
         let read = match self.0.iter().position(|read| *read != page && is_near(read)) {
             Some(index) => {
                 probe!(Engine, "a scan reads neighbouring leaves at once");

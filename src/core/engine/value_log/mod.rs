@@ -10,7 +10,7 @@
 //! - a value is synced before its pointer is written to redb (test `a_commit_is_atomic_and_durable`);
 //! - a pointer contains the hash of the key and the value, so corruption is detected when the value is read (test
 //!   `long_values_that_are_damaged_or_missing_are_noticed`);
-//! - a short value is stored inline in redb, as in the plain layout. It is escaped if it starts with [`TAG`], which no
+//! - a short value is stored inline in redb, as in the plain layout. It is escaped if it starts with [`POINTER_OR_ESCAPE_PREFIX`], which no
 //!   store's row in the plain layout does (test `a_commit_is_atomic_and_durable`).
 
 pub mod extents;
@@ -35,7 +35,7 @@ use crate::{
 
 /// The prefix that marks a redb row as a value pointer or an escaped inline value.
 const POINTER_OR_ESCAPE_PREFIX: [u8; 2] = [0xff, 0];
-/// The byte after [`TAG`] that marks an escaped inline value. No value is stored at offset zero, so an encoded pointer
+/// The byte after [`POINTER_OR_ESCAPE_PREFIX`] that marks an escaped inline value. No value is stored at offset zero, so an encoded pointer
 /// never starts with this byte.
 const ESCAPED_VALUE_BYTE: u8 = 0;
 /// The size of a record's header: table id, key length and value length.
@@ -210,8 +210,9 @@ impl ValueLog {
             read => read.map(drop),
         };
         let is_readable = match read {
-            // A value of an incoming raft snapshot (`Table::Stage`) cannot be repaired, so reporting corruption would
-            // discard its replica. A read error that may be transient is not enough evidence for that.
+            // Treat a read error that may be transient as a disk error, not as corruption, if the value belongs to an
+            // incoming raft snapshot (`Table::Stage`). Such a value cannot be repaired, so reporting it as corrupt
+            // would discard its whole replica.
             Err(error) if table != Table::Data && ReadFault::from_error(&error) != Some(ReadFault::WrongBytes) => {
                 return Err(self.record_fatal_error(error));
             }
@@ -290,7 +291,8 @@ impl ValueLog {
     /// Lists the value at `pointer` as corrupt, and returns the error to report to the reader.
     pub fn report_corruption(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> EngineError {
         if table != Table::Data {
-            // A staged row cannot be repaired, because no other replica stores it under this key.
+            // The row is staged, meaning that it belongs to an incoming raft snapshot. It cannot be repaired, because
+            // no other replica stores it under the same staging key.
             return EngineError::CorruptRow(format!(
                 "{}: the staged value of {}",
                 self.path.display(),

@@ -226,8 +226,8 @@ impl WalFile {
         Ok((wal, found, is_complete))
     }
 
-    /// Resumes appending after the recovered records in `found` by writing `first`, which must differ from what any
-    /// earlier startup wrote. All records are durable when this returns.
+    /// Resumes appending to the WAL after the recovered records in `found`. Writes `first` as the first new record,
+    /// which must differ from the first record of every earlier startup. All records are durable when this returns.
     pub fn resume(&mut self, found: &[RecoveredSegment], first: &BatchChanges) -> io::Result<()> {
         // Rewrite the unsynced records. After a failed sync, Linux still serves them from the page cache, but never
         // persists them unless they are written again.
@@ -318,7 +318,8 @@ impl WalFile {
         Ok(())
     }
 
-    /// Returns the WAL position for a checkpoint, which takes the next batch number.
+    /// Returns the WAL position that the next checkpoint records. A checkpoint uses up one batch number, as if it were
+    /// the next batch.
     pub fn checkpoint_position(&self) -> WalPosition {
         let number = self.last_position.number.next();
         WalPosition { number, checksum: checksum(self.last_position.checksum, &number.0.to_le_bytes()) }

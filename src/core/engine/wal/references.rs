@@ -18,7 +18,8 @@ use crate::{
 
 /// Minimum size in bytes of a row that is worth storing as a reference.
 pub const REFERENCED_ROW_BYTES_MIN: usize = 4 * INLINE_PREFIX_BYTES;
-/// Maximum distance in bytes between the end of a value and its hinted position in the raft entry.
+/// How many bytes of a command may follow its value in a raft entry. A hint gives only the end of the command, so the
+/// end of the value is searched for this far before it.
 const TRAILER_BYTES_MAX: usize = 256;
 /// The number of trailing bytes of a value that are searched for in order to locate it in the raft entry.
 const VALUE_SEARCH_SUFFIX_BYTES: usize = 8;
@@ -27,8 +28,9 @@ const VALUE_SEARCH_SUFFIX_BYTES: usize = 8;
 /// and the position in the entry at which the value ends.
 pub type References = Vec<(usize, EntryPosition)>;
 
-/// Resolves hints into exact references from rows to the raft entries that contain their values, sorted by row index. A
-/// hint points to the end of the command that wrote a row, and is dropped if the row's value is not found there.
+/// Finds where the values of rows occur in raft entries, and returns these references sorted by row index. Each of
+/// `hints` points to the end of the command that wrote a row. It becomes an exact reference if the row's value is found
+/// there, and is dropped otherwise.
 pub fn resolve_hints<'a>(
     mut hints: References,
     changes: &'a BatchChanges,

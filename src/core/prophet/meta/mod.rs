@@ -166,7 +166,7 @@ impl MetaMachine {
     }
 
     /// Whether members may still have different settings. True from a format 6 migration until
-    /// [`Command::ShareSettings`] is applied.
+    /// [`Command::InitializeSharedSettings`] is applied.
     pub(super) fn has_unshared_settings(&self) -> bool {
         self.has_local_settings
     }
@@ -349,8 +349,9 @@ impl Machine for MetaMachine {
 
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
         let command = decode(&format6::convert_prophet_command(command)?)?;
-        // Draining a store advances `next_id`, but did not in data format 6. Restore the counter after applying the old
-        // command, so that it has the same effect on all members.
+        // Draining a store advances `next_id`, but did not in data format 6. Reset the counter to its previous value
+        // after applying such a command from format 6, so that the command has the same effect on all members,
+        // whichever release applies it.
         let next_id = matches!(command, Command::SetStoreState { .. }).then_some(self.header.next_id);
         let reply = self.apply(command, batch);
         self.header.next_id = next_id.unwrap_or(self.header.next_id);

@@ -118,7 +118,7 @@ impl Prophet {
     }
 
     /// Completes the restore once all shards are fully replicated. Until then, new replicas may [fill the
-    /// disks](super::cluster::Cluster::restore_min_voters) as far as they were filled before.
+    /// disks](super::cluster::Cluster::fewest_voters_during_restore) as far as they were filled before.
     fn finish_restore(&mut self) {
         let Some(meta) = self.meta() else { return };
         let stores = meta.stores().values().filter(|store| matches!(store.state, StoreState::Up | StoreState::Down));

@@ -87,9 +87,9 @@ impl Prophet {
             if self.had_leader_since(shard.id, round.started_at) {
                 continue;
             }
-            // A shard that was merged away can reappear among the descriptors, if the neighbour that absorbed it lost
-            // its quorum and was recovered from a replica that predates the merge. The merged shard must then be
-            // recovered too.
+            // A shard that was merged into its left neighbour can reappear in the list of shards. That happens if the
+            // neighbour lost its quorum, and was recovered from a replica that had not applied the merge. The recovered
+            // neighbour does not cover the merged shard's keys, so that shard must be recovered too.
             let is_absorbed = left_neighbour == LeftNeighbour::QuorumLost
                 && self.lacks_replica_quorum(shard)
                 && !self.has_pending_recovery_from_restore(shard);
@@ -173,7 +173,8 @@ impl Prophet {
         let mut empty = Vec::new();
         while let Some(mut shard) = without_data.pop_front() {
             if let Some((store, _)) = lagging.iter().find(|(_, replica)| replica.shard.range.overlaps(&shard.range)) {
-                // A range without a known shard has no id under which to list it as blocked.
+                // Report the shard as blocked, unless it is only a placeholder for a key range that no known shard
+                // covers. A placeholder has no peers, and no id under which it could be reported.
                 if !shard.peers.is_empty() {
                     let reason =
                         format!("{} has its rows in a replica that has yet to catch up", self.store_name(*store));
@@ -195,9 +196,9 @@ impl Prophet {
         }
         let has_undecided_rows =
             |replica: &&LeaderlessReplica| undecided.iter().any(|range| range.overlaps(&replica.shard.range));
-        // The replicas of one shard may provide the data for several recoveries, but Prophet stores only one pending
-        // recovery per source shard, so they run one at a time. The source shard's own recovery must come last, because
-        // it makes that shard's other replicas discard their logs.
+        // The replicas of one shard (the source shard) may provide the data for several recoveries. Prophet stores only
+        // one pending recovery per source shard, so these recoveries run one at a time. The recovery of the source
+        // shard itself must come last, because it makes that shard's other replicas discard their logs.
         let is_under_way =
             |recovery: &&Recovery| recovery.new_shards.iter().all(|target| !without_quorum.contains(&target.id));
         let mut busy: BTreeSet<_> =
@@ -254,8 +255,8 @@ impl Prophet {
     /// Builds the descriptor of the recovered shard, with a new epoch and a single new replica on `store`.
     fn recovered_descriptor(&mut self, old: Shard, store: StoreId) -> Option<Shard> {
         let meta = self.meta()?;
-        // The lost replicas may have absorbed the next shard and inherited its epoch counters, so start from the higher
-        // epoch.
+        // Before they were lost, the shard's replicas may have merged with the right neighbour and inherited its epoch
+        // counters. Start from the neighbour's epoch if it records more quorum losses.
         let next = meta.shard_of(&old.range.end).filter(|_| !old.range.end.is_empty());
         let next = next.filter(|next| next.epoch.quorum_losses() > old.epoch.quorum_losses());
         let epoch = next.map_or(old.epoch, |next| next.epoch);

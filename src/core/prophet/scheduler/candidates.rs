@@ -49,9 +49,9 @@ impl TargetCandidates {
         TargetCandidates { by_label_depth }
     }
 
-    /// Returns the candidates for moving the shard's replica off `source`. The move must not bring the replica nearer
-    /// to its peers. For example, if the replica shares no zone with a peer, only the target's zone decides whether it
-    /// qualifies, so one candidate per zone suffices.
+    /// Returns the stores to which the shard's replica on `source` could move. A move must not reduce the replica's
+    /// isolation, by location labels, from the shard's other replicas. For example, if the replica is alone in its
+    /// zone, a target qualifies or not by its zone alone, so the result needs only one candidate per zone.
     pub fn for_shard(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat, source: StoreId) -> &[TargetStore] {
         &self.by_label_depth
             [cluster.location_labels().len() - cluster.isolation_level(source, other_stores(heartbeat, source))]

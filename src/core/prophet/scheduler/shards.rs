@@ -72,8 +72,8 @@ fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], avera
     let remaining_moves = cluster.view.operators.count(OperatorKind::BalanceShards) * (replicas as u64 - 1);
     let surplus: f64 =
         stores.iter().map(|(store, load)| (load - average).max(0.0) * cluster.view.capacity_share(*store)).sum();
-    // With fewer than `2 * replicas` stores, a shard cannot move all of its replicas to other stores, so there is
-    // nothing to wait for.
+    // With fewer than `2 * replicas` stores, a shard can never move all of its replicas to other stores, so there is no
+    // point in waiting for it to finish doing so.
     stores.len() >= 2 * replicas && remaining_moves > 0 && remaining_moves as f64 >= surplus
 }
 

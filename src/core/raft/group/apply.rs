@@ -26,9 +26,11 @@ impl<M: Machine> Group<M> {
             let savepoint = batch.savepoint();
             let outcomes = out.outcomes.len();
             let trace_event_count = out.trace_events.len();
-            // Block on the disk instead of deferring the entry after a cache miss, if there will be no second attempt.
-            // The store's permission to take over a merged key range, and the retry after a corrupt value, are valid
-            // for one attempt only. A recovery from quorum loss must apply its whole log in one ready cycle.
+            // An entry that needs an uncached row is normally postponed until the row has been prefetched. Block on the
+            // disk instead if the entry cannot be attempted again:
+            // - the store's permission to take over the key range of a merged shard is valid for one attempt only;
+            // - so is the retry of an entry that stalled at a corrupt value;
+            // - a recovery from quorum loss must apply its whole log in one ready cycle.
             let must_block = is_granted || stall.is_some() || self.has_left_group;
             let mode = if must_block { BlockingMode::Blocking } else { self.apply_queue.blocking_mode() };
             let applied = mode.run(|| {
@@ -72,7 +74,7 @@ impl<M: Machine> Group<M> {
         self.apply_queue.defer(entries, self.config.compact_bytes.min(APPLY_BYTES_MAX.get()));
     }
 
-    /// Applies one entry. An entry that [takes over](Machine::claimed_shard) another shard's key range, as a merge
+    /// Applies one entry. An entry that [takes over](Machine::shard_taken_over_by) another shard's key range, as a merge
     /// does, is left unapplied unless `is_granted` says that the store has confirmed the range to be free.
     fn apply_entry(
         &mut self,
@@ -122,8 +124,8 @@ impl<M: Machine> Group<M> {
                     range,
                 });
             }
-            // Report no row changes for commands of data format 6: their values all have the same version, so the
-            // simulator's model cannot track them.
+            // Emit no `RowChanged` trace events for commands that were logged in data format 6. All values that they
+            // write have the same version, so the simulator's model cannot track them.
             let mut steps = BTreeMap::new();
             for change in machine.take_changes().filter(|_| self.is_observed_by_simulator && !is_format6) {
                 let step = *steps.entry(change.key.clone()).and_modify(|step| *step += 1).or_insert(0);

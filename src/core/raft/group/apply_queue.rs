@@ -1,6 +1,6 @@
 //! The queue of committed entries that are not applied yet. Entries wait when the ready cycle (one call of
 //! `Group::ready`) has used up its budget for reading rows, or when the next entry
-//! [claims](crate::raft::Machine::claimed_shard) a key range, needs an [uncached row](super::cold), or needs a [corrupt
+//! [claims](crate::raft::Machine::shard_taken_over_by) a key range, needs an [uncached row](super::cold), or needs a [corrupt
 //! value](super::stall).
 
 use bytes::Bytes;
@@ -65,14 +65,15 @@ pub(super) struct CorruptValueStall {
     key: Bytes,
     /// Whether the group's next ready cycle retries the entry that needs the corrupt value.
     may_retry: bool,
-    /// Whether the replica is waiting for a snapshot instead of a repaired value. Its log must then not grow, or no
-    /// snapshot would cover it.
+    /// Whether the replica has stopped waiting for the corrupt value to be repaired, and waits for a raft snapshot
+    /// instead. It must then append no entries, because a snapshot can be installed only if it covers the replica's
+    /// whole log.
     needs_snapshot: bool,
     /// Whether the replica keeps appending despite a backlog of unapplied entries. It must if all copies of a value are
     /// lost, because the command that deletes that key comes later in the leader's log and may need this replica for a
     /// quorum.
     awaits_lost_key_deletion: bool,
-    /// Whether the next attempt must first remove the corrupt row.
+    /// Whether the row with the corrupt value must be removed before the stalled entry is applied again.
     must_discard_corrupt_row: bool,
 }
 
@@ -128,7 +129,8 @@ impl ApplyQueue {
         self.row_read_bytes_left == 0 || self.waits_for_store()
     }
 
-    /// Returns whether the entry that was just attempted remains unapplied.
+    /// Returns whether the last attempt to apply an entry was put off, because the entry waits for a key range to
+    /// become free, needs an uncached row, or needs a corrupt value.
     #[inline]
     pub fn has_deferred_entry(&self) -> bool {
         self.shard_awaiting_free_range.is_some() || self.is_cold() || self.stall.is_some()
@@ -140,7 +142,7 @@ impl ApplyQueue {
     }
 
     /// Starts a ready cycle of the group. Returns whether the store has confirmed that the key range which the first
-    /// entry [takes over](crate::raft::Machine::claimed_shard) in a merge is free. That confirmation is valid for one
+    /// entry [takes over](crate::raft::Machine::shard_taken_over_by) in a merge is free. That confirmation is valid for one
     /// ready cycle only.
     #[inline]
     pub fn begin_cycle(&mut self) -> bool {
@@ -235,8 +237,8 @@ impl ApplyQueue {
     pub fn wait_for_row(&mut self, miss: Box<CacheMiss>) {
         probe!(Raft, "an entry is put off until its cold rows are read");
         self.row_prefetch = RowPrefetch::CacheMissed(miss);
-        // Shrink the window on repeated misses. A prefetch larger than the caches evicts its own first rows, and every
-        // entry of a backlog would repeat it.
+        // Prefetch for fewer entries if the same entry misses the cache again. A prefetch that is larger than the
+        // caches evicts its own first rows, and would be repeated for every entry of a backlog.
         self.prefetch_window = if self.cache_misses == 0 {
             PREFETCH_WINDOW_MAX.min(2 * self.prefetch_window)
         } else {

@@ -77,7 +77,7 @@ impl<M: Machine> Group<M> {
 
     /// Parks a read that [`Self::ready`] has just returned, while its rows are read from disk. The read stays parked
     /// until [`Self::resume_read`] or a role change. Returns false, and does not park the read, on a candidate: it can
-    /// serve [stale reads](Self::read_applied), but must have no pending reads during an election.
+    /// serve [stale reads](Self::queue_stale_read), but must have no pending reads during an election.
     pub(crate) fn park_read(&mut self, token: Token) -> bool {
         matches!(self.raft.state, StateRole::Leader | StateRole::Follower) && self.reads.waiting_for_disk.insert(token)
     }

@@ -10,8 +10,8 @@ const RETAINED_ENTRIES_MIN: u64 = 4;
 const CATCH_UP_ELECTION_TIMEOUTS: u64 = 10;
 
 impl<M: Machine> Group<M> {
-    /// Removes entries that were applied in an earlier batch. A leader retains those that a follower still needs, up to
-    /// a limit. Returns whether the apply state changed and must be written.
+    /// Compacts the raft log by removing entries that were applied in an earlier write batch. A leader retains those
+    /// that a follower still needs, up to a limit. Returns whether the apply state changed and must be written.
     pub(super) fn compact(&mut self, applied_in_view: u64, batch: &mut Batch) -> bool {
         let budget = std::mem::replace(&mut self.log_bytes_max, u64::MAX);
         let retention_index = self.snapshot_retention_index();
@@ -24,9 +24,10 @@ impl<M: Machine> Group<M> {
         let applied = applied_in_view.min(self.apply_state.applied);
         let mut to = self.compaction_limit(applied, 1);
         if self.is_leader() {
-            // Retain entries for the followers within this window, and for those that are catching up. Any other
-            // follower gets a snapshot. A match index below the start of the log may only be out of date, so assume
-            // that such a follower needs no compacted entries.
+            // A leader retains a longer stretch of the log, from index `window` on, for the followers that are within
+            // it. It also retains entries for followers that are catching up. Any other follower gets a snapshot. A
+            // match index below the start of the log may simply be out of date, so treat such a follower as if it had
+            // all compacted entries.
             let window = self.compaction_limit(applied, LEADER_RETENTION_FACTOR);
             let is_waited_for = |(id, progress): &(&u64, &raft::Progress)| {
                 progress.matched.max(log.truncated_index()) >= window || self.is_catching_up(**id, progress)
@@ -79,8 +80,8 @@ impl<M: Machine> Group<M> {
         self.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0)
     }
 
-    /// Returns the highest index that may be compacted while retaining `windows` times the usual number of entries
-    /// before `applied`.
+    /// Returns the highest index up to which the log may be compacted. The entries that are retained before `applied`
+    /// are limited by count and by size, and both configured limits are multiplied by `windows`.
     pub(super) fn compaction_limit(&self, applied: u64, windows: u64) -> u64 {
         let GroupConfig { compact_threshold, compact_bytes, .. } = self.config;
         let by_bytes = self

@@ -6,12 +6,13 @@
 use super::*;
 use crate::probe::probe;
 
-/// A leader's lower bound on read indexes, which makes reads wait for pending entries.
+/// A lower bound on the read indexes that a leader hands out. Raising it to the end of the log makes reads wait for
+/// entries that are proposed but not yet committed, such as the removal of expired keys.
 #[derive(Default)]
 pub(super) struct ReadFence {
     /// The minimum read index in this term.
     pub read_index_min: u64,
-    /// Whether the next call of [`Group::ready`] must advance `index` to the end of the log.
+    /// Whether the next call of [`Group::ready`] must raise the minimum read index to the end of the log.
     pub needs_advance: bool,
     /// ReadIndex responses to followers, each held back until its index is committed. raft-rs treats a read index as a
     /// commit index, so sending one earlier would be unsafe.

@@ -34,7 +34,8 @@ pub(super) struct FollowerFlow {
     last_progress_tick: Option<u64>,
     /// The index of the last entry that was sent over the bulk channel.
     last_bulk_index: u64,
-    /// The last tick at which replication was resumed after the follower accepted an empty probe.
+    /// The last tick at which replication to the follower was resumed because it accepted a probe (an append without
+    /// entries). Used to resume at most once per tick.
     last_resume_tick: Option<u64>,
 }
 
@@ -46,7 +47,8 @@ impl<M: Machine> Group<M> {
         let log = self.raft.store();
         let share = share.unwrap_or(SEND_WINDOW_MIN.get());
         let in_flight = log.offset(sent).saturating_sub(log.offset(progress.matched));
-        // Limit each message to half the share, so that one is in transit while the other is being acknowledged.
+        // Limit each message to half of the follower's share of the send window, so that one message can be in transit
+        // while the previous one is being acknowledged.
         (in_flight == 0 || in_flight < share).then(|| (share - in_flight).min(share / 2))
     }
 
@@ -59,7 +61,8 @@ impl<M: Machine> Group<M> {
             _ => Some(0),
         };
         let waiting = self.raft.prs().iter().filter(|(_, progress)| progress.next_idx == from);
-        // If no follower needs this entry any longer, raft-rs will request the right one.
+        // If no follower is waiting for the entry at `from` any longer, return a limit of zero rather than `None`.
+        // raft-rs will then request the entries that the followers need now.
         waiting.map(credit).max().unwrap_or(Some(0))
     }
 
@@ -140,8 +143,8 @@ impl<M: Machine> Group<M> {
             && log.bytes() <= CATCH_UP_LOG_RETENTION_FACTOR * self.config.compact_bytes
     }
 
-    /// Sends an empty append to each follower whose share of the window is full. The follower rejects it if an earlier
-    /// append was lost, which triggers a resend.
+    /// Sends an empty append to each follower for which flow control allows no more entries in flight. The follower
+    /// rejects it if an earlier append was lost, which triggers a resend.
     pub(super) fn probe_for_lost_appends(&mut self) {
         if !self.is_leader() || !self.ticks.is_multiple_of(self.config.heartbeat_ticks as u64) {
             return;

@@ -5,7 +5,7 @@
 //! history. raft-rs compares nothing below its commit index, so that replica would acknowledge entries that it does not
 //! have, and serve stale reads.
 //!
-//! Only terms can reveal a fork, so the new history must not reuse the terms of the old one; see `Node::skip_terms`. A
+//! Only terms can reveal a fork, so the new history must not reuse the terms of the old one; see `Node::jump_to_later_term`. A
 //! forked replica stops participating, and its node exits. It persists and deletes nothing, because it may hold the
 //! last copy of a write.
 
@@ -47,7 +47,7 @@ impl<M: Machine> Group<M> {
         let committed = self.raft.raft_log.committed;
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote if message.commit > committed => {
-                // A pre-vote carries the sender's term plus one.
+                // Subtract one to get the sender's current term, because a pre-vote request carries that term plus one.
                 self.log_fork_check.divergence_proof_term_min = self.log_fork_check.divergence_proof_term_min.max(message.term - 1);
             }
             MessageType::MsgAppend

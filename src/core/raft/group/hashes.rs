@@ -7,13 +7,13 @@ use super::*;
 /// interval, only the hash at its most recent multiple is kept.
 const STATE_HASH_INDEX_INTERVALS: [u64; 3] = [32, 512, 8192];
 
-/// The applied index and state hash for each of [`HASH_STRIDES`]. Both are zero until the first multiple is applied.
+/// The applied index and state hash for each of [`STATE_HASH_INDEX_INTERVALS`]. Both are zero until the first multiple is applied.
 #[derive(Default)]
 pub(super) struct RecentHashes([(u64, u64); STATE_HASH_INDEX_INTERVALS.len()]);
 
 impl RecentHashes {
     /// Records the state hash after the entry at `index` is applied, if `index` is a multiple of one of the
-    /// [`HASH_STRIDES`].
+    /// [`STATE_HASH_INDEX_INTERVALS`].
     #[inline]
     pub fn record(&mut self, index: u64, hash: impl FnOnce() -> u64) {
         let kept = STATE_HASH_INDEX_INTERVALS.iter().take_while(|stride| index.is_multiple_of(**stride)).count();

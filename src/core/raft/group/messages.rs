@@ -139,9 +139,11 @@ impl<M: Machine> Group<M> {
             // raft-rs would silently forward a proposal or a transfer request to the leader, or panic. Our followers
             // reject such requests instead of forwarding them, so no valid peer sends these messages.
             MessageType::MsgPropose | MessageType::MsgTransferLeader => true,
-            // On a follower raft-rs would forward a ReadIndex request. It also assumes that the context is present.
+            // Drop a ReadIndex request on a follower, because raft-rs would forward it. Also drop one without exactly
+            // one entry, because raft-rs assumes that this entry, the read's context, is present.
             MessageType::MsgReadIndex => !self.is_leader() || message.entries.len() != 1,
-            // A sole voter would become leader before its log is durable.
+            // Drop this message if this replica is the only voter: it would win the election at once, and become leader
+            // before its log is durable.
             MessageType::MsgTimeoutNow => self.apply_state.voters == [own],
             MessageType::MsgAppend => is_malformed_append(message),
             // A stale rejection of an index that has since matched would move `next` below `matched` (raft-rs #557).
@@ -212,8 +214,8 @@ impl<M: Machine> Group<M> {
         let bytes = message.write_to_bytes().expect("a message encodes");
         let kind = message.get_msg_type();
         let is_snapshot = kind == MessageType::MsgSnapshot;
-        // Include the key range if the receiver may have to create its replica, which it does only if the range is
-        // free.
+        // Include the shard's key range if the receiving store may not have a replica yet. That store creates the
+        // replica only if the range is not in use there.
         let may_create = is_snapshot || self.has_acknowledged_nothing(ReplicaId(message.to)) || is_vote_request(kind);
         let bulk = bytes.len() > BULK_BYTES.get() || is_snapshot;
         let machine = self.machine.as_ref();

@@ -244,7 +244,7 @@ impl<M: Machine> Group<M> {
         Log::write_initial_state(shard, batch)
     }
 
-    /// Writes an empty replica that waits for a snapshot. `first_conf_ver` is the `conf_ver` of the leader or candidate
+    /// Writes an empty replica that waits for a snapshot. `conf_ver_at_creation` is the `conf_ver` of the leader or candidate
     /// whose message created the replica.
     pub fn write_uninitialised(shard: ShardId, replica: ReplicaId, first_conf_ver: u64, batch: &mut Batch) {
         ApplyState::uninitialised(replica, first_conf_ver).write(shard, batch);
@@ -289,7 +289,8 @@ impl<M: Machine> Group<M> {
     pub fn conf_ver(&self) -> u64 {
         let first = self.apply_state.conf_ver_at_creation;
         let Some(machine) = &self.machine else { return first };
-        // If the replica has applied its own removal, that change incremented `conf_ver`, so subtract one.
+        // If the replica has applied its own removal, the last `conf_ver` that included it is one less than the current
+        // one.
         machine.epoch().conf_ver.saturating_sub(u64::from(!self.apply_state.is_member())).max(first)
     }
 
@@ -406,8 +407,8 @@ impl<M: Machine> Group<M> {
     /// Returns the shard whose key range the next committed entry would take over, as in a merge. The replica applies
     /// nothing until the store calls [`Self::grant_range_claim`].
     pub(crate) fn pending_range_claim(&self) -> Option<&Shard> {
-        // If raft-rs has just accepted a snapshot, the snapshot covers the waiting merge entry, and its rows already
-        // occupy the merged key range.
+        // Ignore a waiting merge entry if raft-rs has just accepted a snapshot. The snapshot covers that entry, and the
+        // snapshot's rows already occupy the merged key range.
         self.apply_queue.pending_range_takeover().filter(|_| self.raft.snap().is_none())
     }
 

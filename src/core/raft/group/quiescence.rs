@@ -60,8 +60,10 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Returns whether a quiesced follower should stay quiesced on `message`, because the message is stale and the
-    /// response would not wake the leader. Otherwise two followers could tick without their leader and elect a new one.
+    /// Returns whether a quiesced follower should stay quiesced on receiving `message`. That is the case if the message
+    /// is from an earlier term, or from the current term but not from the leader: responding to it would not wake the
+    /// leader. If such messages woke followers, two of them could tick while their leader stays quiesced, and elect a
+    /// new one.
     pub(super) fn stays_quiesced_on(&self, message: &Message) -> bool {
         use MessageType::{MsgAppend, MsgHeartbeat, MsgSnapshot, MsgTimeoutNow};
         if !self.quiescence.is_quiesced || self.is_leader() {

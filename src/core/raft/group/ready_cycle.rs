@@ -11,7 +11,8 @@ impl<M: Machine> Group<M> {
     /// Queues a command, which the next call of [`Self::ready`] appends to the log. A membership change is appended
     /// immediately. A later call of `ready` reports the outcome under `token`.
     pub fn propose(&mut self, token: Token, command: &M::Command) -> Result<(), Refused> {
-        // Wake even if the proposal is rejected: the router may have picked a follower because the leader is down.
+        // Wake a quiesced group even if this replica rejects the proposal. The router may have sent it to a follower
+        // because the leader is down, and the group must then be awake to elect a new one.
         self.wake_for_request();
         if !self.is_leader() {
             return Err(Refused::NotLeader);
@@ -102,8 +103,8 @@ impl<M: Machine> Group<M> {
     pub fn ready(&mut self, batch: &mut Batch) -> Result<GroupReady<M::Reply, M::Event>, EngineError> {
         assert!(self.pending_ready.is_none(), "{}: ready before advance", self.shard);
         let batch_must_sync = batch.must_sync();
-        // The engine view underlying the batch dates from the last `advance`, so it reflects the applied index from
-        // before this ready cycle.
+        // `batch` reads from an engine view that was taken at the last `advance`. Remember the applied index of that
+        // view before this ready cycle applies more entries.
         let applied_in_view = self.apply_state.applied;
         self.flush_proposals();
         self.advance_read_fence();
@@ -188,15 +189,16 @@ impl<M: Machine> Group<M> {
         if has_applied || has_compacted {
             self.apply_state.write(self.shard, batch);
         }
-        // The persisted commit index must not fall behind the applied index. The commit index of a membership change
-        // must also be durable before any message reveals it.
+        // Persist the hard state even if raft-rs did not ask for it, for two reasons. The persisted commit index must
+        // not fall behind the applied index. And the commit of a membership change must be durable before any message
+        // reveals it.
         if ready.hs().is_none() && (has_applied || has_compacted || has_unapplied_conf_change) {
             self.raft.store().write_hard_state(batch);
         }
-        // A recovery from quorum loss treats the whole log as committed, but may stop applying just before a merge
-        // entry. A restart cancels the recovery, so persist only the applied index as the commit index. Otherwise the
-        // restarted replica would apply the merge, and the rows that it takes over would be discarded when the recovery
-        // is finally carried out.
+        // During a recovery from quorum loss, the replica treats its whole log as committed, but may have to stop
+        // applying just before a merge entry. Persist only the applied index as the commit index, because a restart
+        // cancels the recovery. With a higher commit index, the restarted replica would apply the merge, and a later
+        // attempt of the recovery would discard the rows that the merge brought in.
         if self.has_left_group {
             self.raft.store().write_hard_state_up_to(self.apply_state.applied, batch);
         }
@@ -287,7 +289,8 @@ impl<M: Machine> Group<M> {
     /// Reads the entries that lagging followers need, and lets raft-rs send them.
     fn read_entries(&mut self, view: &View) -> Result<(), EngineError> {
         for request in self.raft.mut_store().take_fetch_requests() {
-            // Skip followers whose window is full. Their next acknowledgement makes raft-rs repeat the request.
+            // Skip a follower whose flow control window is full. When it next acknowledges an append, raft-rs requests
+            // the entries again.
             let Some(credit) = self.fetch_credit(request.from) else { continue };
             let bytes_max = self.read_bytes_max.min(credit);
             let mode = self.take_log_blocking_mode();

@@ -33,7 +33,7 @@ pub(super) struct QuorumCheck {
     /// The start time of the last heartbeat round.
     pub last_round_at: Instant,
     /// Whether this replica has stepped down, because a quorum responded to its heartbeats too slowly, since the last
-    /// call of [`Group::take_stepped_down`].
+    /// call of [`Group::take_stepped_down_flag`].
     pub stepped_down: bool,
 }
 
@@ -119,7 +119,8 @@ impl<M: Machine> Group<M> {
         if self.reads.len() >= self.config.reads_max {
             return Err(Refused::Overloaded);
         }
-        // Index zero is always applied, so the next ready cycle returns the read, even on a candidate.
+        // Confirm the read with a read index of zero. Every replica has applied that index, so the next ready cycle
+        // returns the read, even if this replica is a candidate.
         self.reads.confirm_one(token, 0, self.now());
         Ok(())
     }
@@ -173,8 +174,9 @@ impl<M: Machine> Group<M> {
         if let Some(started_at) = started_at {
             self.peers.set_round_latency(message.from, self.now().since(started_at));
             if self.is_slow(message.from) {
-                // A round completes with a quorum, so the group may have quiesced already. Resume ticking, because only
-                // a new round can clear the sender's slow status.
+                // The sender responded slowly, and counts as slow until it responds quickly to a later heartbeat round.
+                // The group may already have quiesced, because a quorum of faster replicas completed this round. Resume
+                // ticking, so that another round starts.
                 self.resume_ticking();
             }
         }

@@ -14,8 +14,10 @@ pub enum SnapshotVerdict {
     Needed,
     /// The replica already has everything that the snapshot contains.
     Redundant,
-    /// The snapshot comes from a stale leader, or its membership excludes this replica, or this replica is a witness,
-    /// which has a corrupt page and applies nothing.
+    /// The snapshot must not be installed, for one of these reasons:
+    /// - it comes from a stale leader;
+    /// - its membership excludes this replica;
+    /// - this replica is a witness: it has a corrupt page, and applies nothing.
     Outdated,
 }
 

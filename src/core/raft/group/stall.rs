@@ -35,7 +35,8 @@ impl<M: Machine> Group<M> {
         }
         self.apply_queue.set_needs_snapshot(true);
         if self.is_leader() {
-            // Fail the pending proposals. The transfer would wait for them, and they are blocked by the corrupt value.
+            // Fail the pending proposals before transferring leadership. The transfer would wait for them to be
+            // applied, which the corrupt value prevents.
             self.proposals.abort_all(&mut self.next_ready.outcomes);
             self.transfer_to_best_voter();
         } else {
@@ -49,9 +50,9 @@ impl<M: Machine> Group<M> {
         self.apply_queue.set_needs_snapshot(false);
     }
 
-    /// Sets whether the shard has a value that is corrupt on every replica, and that an administrator has discarded but
-    /// that is not deleted yet. If so, a replica that cannot apply keeps appending despite its backlog, so that the
-    /// deletion can commit.
+    /// Sets whether the shard is waiting to delete a value that is corrupt on every replica, and that an administrator
+    /// has discarded. While it is, a replica that cannot apply its log keeps appending entries despite its backlog, so
+    /// that the deletion can commit.
     pub(crate) fn set_awaits_deletion(&mut self, awaits_deletion: bool) {
         self.apply_queue.set_awaits_deletion(awaits_deletion);
     }

@@ -22,8 +22,9 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns whether this replica is a witness, and must leave its committed entries unapplied to avoid a corrupt
-    /// page. A witness does try to apply during a recovery from quorum loss. It also tries as the leader once a quorum
-    /// has its log, because another replica can then be elected if this node exits.
+    /// page. A witness risks applying them during a recovery from quorum loss, and once its log has grown too large. It
+    /// also does so as the leader once a quorum has its log: if the corrupt page then makes this node exit, another
+    /// replica can be elected.
     #[inline]
     pub(super) fn witness_skips_apply(&self) -> bool {
         planted!(WitnessServesReads if self.reads.len() > 0, return false);

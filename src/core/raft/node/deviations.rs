@@ -101,8 +101,9 @@ impl Node {
         }
     }
 
-    /// Does the work of [`Self::skip_terms`] for a sole voter, before it campaigns. A sole voter becomes leader without
-    /// any step in between.
+    /// Jumps to a much later term like [`Self::jump_to_later_term`], if this replica is the only voter and is about to
+    /// campaign. `jump_to_later_term` acts on a candidate between two raft steps, but a sole voter goes from follower to leader
+    /// in a single step.
     pub(super) fn skip_terms_if_sole_voter(&mut self) {
         if self.must_skip_terms_after_restore && self.prs().is_singleton() && !self.is_leader() {
             self.must_skip_terms_after_restore = false;
@@ -156,8 +157,9 @@ impl Node {
         self.lead_transferee.filter(has_all)
     }
 
-    /// Resends the commit index and `MsgTimeoutNow` to the transfer target. raft-rs has already sent that message under
-    /// the same condition, so this is no different from a duplicate made by the network.
+    /// Resends the commit index and `MsgTimeoutNow` to the transfer target, which must have the leader's whole log.
+    /// raft-rs sent `MsgTimeoutNow` itself when the target caught up, so repeating it is as safe as a duplicate made by
+    /// the network.
     pub fn repeat_timeout_now(&mut self, to: u64) {
         assert_eq!(self.caught_up_transferee(), Some(to));
         self.raw.raft.send_append(to);
@@ -251,7 +253,7 @@ impl Node {
     /// persistent state in which the follower ignores heartbeats, and so drops out of every read quorum.
     ///
     /// Our request specifies the last index instead of the commit index, because a leader ignores a rejection below
-    /// `matched`. It needs no entry of the current term, because [`Self::step_covering_snapshot`] checks the snapshot
+    /// `matched`. It needs no entry of the current term, because [`Self::force_install_snapshot`] checks the snapshot
     /// on arrival. The request is a rejection, which promises nothing and only changes what the leader sends.
     pub fn request_snapshot_once(&mut self) {
         assert!(self.has_leader());

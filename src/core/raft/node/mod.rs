@@ -28,7 +28,7 @@ const UNCOMMITTED_BYTES_LIMIT_FACTOR: u64 = 4;
 /// A wrapper around the raft-rs `RawNode` of one replica.
 pub(super) struct Node {
     raw: RawNode<Log>,
-    /// Whether the next campaign must [skip terms](Self::skip_terms), because the data directory may be a restored
+    /// Whether the next campaign must [skip terms](Self::jump_to_later_term), because the data directory may be a restored
     /// copy.
     must_skip_terms_after_restore: bool,
 }
@@ -95,7 +95,8 @@ impl Node {
     /// Starts an election if this replica is a voter. raft-rs refuses while a membership change is unapplied, in which
     /// case the next election timeout retries.
     pub fn campaign(&mut self) {
-        // raft-rs checks `promotable` only when its own timer starts an election.
+        // Check `promotable` (whether this replica is a voter) here. raft-rs checks it only when its own timer starts
+        // an election, not in an explicit `campaign`.
         if self.promotable() {
             self.skip_terms_if_sole_voter();
             let _ = self.raw.campaign();

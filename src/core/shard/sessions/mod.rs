@@ -73,8 +73,9 @@ impl SessionSummary {
             probe!(Retries, "a retry in a session meets the result of its first try");
             return Ok(Ok(Some(result)));
         }
-        // Reject the numbers of expired sessions even if this session still has an entry. A shard that was merged into
-        // this one may have seen a later write of the same session, and then expired it.
+        // Reject sequence numbers that any expired session has reached, even if this session has not expired here.
+        // Another shard may have executed a later write of this session, expired the session, and then been merged into
+        // this shard.
         let used = entries.iter().map(|entry| entry.number).fold(self.stale_number_max, u64::max);
         if sequence.number <= used {
             probe!(Retries, "a shard refuses an old number of a session");
@@ -212,7 +213,8 @@ impl SessionSummary {
         let mut old = self.load(shard, batch)?;
         let mut new = old.clone();
         for (owner, entry) in added.0 {
-            // Reset the entry's time, which is on the clock of the shard that was merged into this one.
+            // Replace the entry's time with this shard's current time. The old value was measured on the clock of the
+            // shard that was merged into this one.
             new.insert_if_higher(owner, Entry { time, ..entry });
         }
         self.stale_number_max = self.stale_number_max.max(new.prune(time));

@@ -81,7 +81,8 @@ impl SessionTable {
             let is_idle = entry.time.saturating_add(IDLE_TIMEOUT_MILLIS) < time;
             sessions.push((is_idle, *rank, owner, entry.number));
         }
-        // Keep sessions round-robin by user, so that a user who opens many sessions evicts only their own.
+        // Order the sessions so that every user's newest session comes first, then every user's second newest, and so
+        // on. Eviction removes from the end, so a user who opens many sessions evicts only their own.
         sessions.sort_by_key(|(is_idle, rank, ..)| (*is_idle, *rank));
         for (index, (is_idle, _, owner, number)) in sessions.into_iter().enumerate() {
             if is_idle || index >= SESSIONS_KEPT {

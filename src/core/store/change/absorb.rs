@@ -27,8 +27,8 @@ use crate::{
 /// Tracks the replicas of a store that are the left shard of a merge in progress.
 #[derive(Default)]
 pub struct Absorptions {
-    /// Shards whose replica is waiting for this store to free the keys of the right shard that it absorbs. The value is
-    /// the right shard for which a trace event was last emitted.
+    /// The shards whose replica is about to absorb its right neighbour in a merge, and is waiting for this store to
+    /// free the neighbour's key range. Each maps to the neighbour for which a trace event was last emitted, if any.
     shards_awaiting_free_range: BTreeMap<ShardId, Option<ShardId>>,
 }
 

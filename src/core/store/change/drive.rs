@@ -96,7 +96,8 @@ impl Store {
         let Some(replica) =
             local_replica.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
-            // The new shard's replica was already destroyed, or is quarantined without data, so the rows have no owner.
+            // The local replica of the shard that this split creates was already destroyed, or is quarantined without
+            // data. No replica will own the rows of the right half, so release them.
             self.replicas[left_id].histories.split(&kept, None);
             let rows = OrphanedRange::new(
                 self.replicas.group(left_id).expect("replica exists after applying a split"),

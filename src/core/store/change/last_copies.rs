@@ -41,8 +41,9 @@ enum CheckProgress {
 pub struct LastCopyChecks(BTreeMap<ShardId, LastCopyCheck>);
 
 impl LastCopyChecks {
-    /// Returns whether the leader has verified all its rows, so that it may remove a voter as Prophet's `order`
-    /// demands. If not, starts or resumes the scan, and relies on Prophet to repeat the order.
+    /// Returns whether the shard's leader may remove a voter as Prophet's `order` demands. It must first scan all its
+    /// own rows for corruption, because that voter may hold the last intact copy of a value. If the scan is not done,
+    /// starts or resumes it, and relies on Prophet to repeat the order.
     pub fn may_remove_voter(&mut self, order: OperatorCommand, now: Instant) -> bool {
         let OperatorCommand { shard, conf_ver, .. } = order;
         let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
@@ -56,8 +57,9 @@ impl LastCopyChecks {
         false
     }
 
-    /// Continues the scans within one ready cycle's budget. Returns Prophet's removal orders whose scan has just
-    /// finished. An order that was last received over a tick ago is omitted, because Prophet may have cancelled it.
+    /// Continues the scans that verify the leader's rows before a replica is removed, within one ready cycle's budget.
+    /// Returns Prophet's removal order for each scan that has just finished. An order that was last received over a
+    /// tick ago is omitted, because Prophet may have cancelled it.
     pub fn work(
         &mut self,
         view: &View,

@@ -137,8 +137,8 @@ impl Store {
         (own.epoch.version == epoch.version).then(|| own.range.clone())
     }
 
-    /// Handles a peer's report that a replica on this store was removed. The peer has data, so the report also proves
-    /// that its keys have another copy.
+    /// Handles another replica's report that a replica on this store was removed from its shard. The reporting replica
+    /// has data, so the report also proves that a copy of its keys exists on another store.
     pub(in crate::store) fn on_removal_from_peer(&mut self, removal: RemovalNotice) {
         self.on_removal(removal, self.range_of_peer(removal.shard, removal.epoch));
     }
@@ -186,12 +186,13 @@ impl Store {
     pub(in crate::store) fn on_removal_applied(&mut self, shard: ShardId, removed: Peer) {
         let Some(group) = self.replicas.group(shard) else { return };
         if group.replica() == removed.replica {
-            // A replica can be elected with its own removal in its log. The others may not know yet that the removal is
-            // committed, and may need its vote. A leader therefore stays until the next leader or Prophet reports the
-            // removal.
+            // This replica has applied its own removal. A leader stays in the group nevertheless, until the next leader
+            // or Prophet reports the removal. It may have been elected with the removal already in its log, and the
+            // other replicas may not know yet that the removal is committed, so they may still need its vote.
             if !group.is_leader() && !self.predates_last_restore(removed.replica) {
-                // Assume that the rows have another copy only if the group knows a leader. After a restart, the removal
-                // may be replayed from the local log when the peers no longer exist.
+                // Assume that another copy of this replica's rows exists only if the group knows a leader. The removal
+                // alone does not prove it: after a restart, it may be replayed from the local log although the other
+                // replicas no longer exist.
                 let has_leader = !group.leadership().0.is_none();
                 self.mark_removed(shard, has_leader.then(KeyRange::all));
             }
@@ -228,7 +229,8 @@ impl Store {
         let queries =
             all.map(|(shard, group)| MembershipQuery { shard, replica: group.replica(), conf_ver: group.conf_ver() });
         let queries: Vec<_> = queries.chain(self.replicas.quarantined_member_queries()).collect();
-        // Check again soon: replicas from before a restore occupy the space that their successors need.
+        // If a local replica predates a restore, repeat the membership check soon. Such a replica should be destroyed
+        // quickly, because it occupies the disk space that its replacement needs.
         if queries.iter().any(|query| self.predates_last_restore(query.replica)) {
             self.check_membership_soon();
         }

@@ -40,7 +40,7 @@ const ROW_OVERHEAD_BYTES: usize = 8;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for the node's response to [`Send::Absorb`], after which the response is considered lost.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The delay before the request to the left shard is retried.
+/// The delay before a frozen shard's request to be absorbed is sent to its left neighbour again.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 enum MergeStage {
@@ -64,7 +64,7 @@ struct MergeJob {
     /// The shard's last known state machine. The job keeps a copy because the local replica may be destroyed before the
     /// job finishes.
     machine: KvMachine,
-    /// The time at which the left shard first reported that it has the rows.
+    /// The time at which the left neighbour first reported that it has absorbed this shard's rows.
     absorbed_at: Option<Instant>,
     /// The request to respond to, if an administrator started the merge.
     ticket: Option<Ticket>,
@@ -74,7 +74,8 @@ struct MergeJob {
 pub enum MergeAction {
     /// The store has nothing to do.
     Done,
-    /// The shard is too large to merge. The job was dropped, and the shard should not be reported as idle again soon.
+    /// The shard is too large to merge, and its merge job was dropped. The store should wait a while before it reports
+    /// the shard to Prophet as idle (a candidate for merging) again.
     TooLarge,
     /// The store must propose a `Freeze` command, and then call [`Merges::on_proposed`].
     Freeze { epoch_version: u64, stats: ShardStats },

@@ -85,8 +85,9 @@ impl QuorumLossRecoveries {
         }
     }
 
-    /// Returns a shard with a live leader that overlaps a target of `recovery`. Local replicas need no check here,
-    /// because their keys are never taken.
+    /// Returns a shard that has a live leader, and that overlaps one of the shards which `recovery` would create. Only
+    /// shards without a replica on this store are checked, because a recovery never takes the keys of another local
+    /// replica.
     fn conflicting_live_shard(&self, recovery: &Recovery, now: Instant) -> Option<ShardId> {
         let is_wanted = |range: &KeyRange| recovery.new_shards.iter().any(|target| target.range.overlaps(range));
         self.live_shards.iter().find(|(_, (range, until))| now < *until && is_wanted(range)).map(|(shard, _)| *shard)
@@ -94,8 +95,9 @@ impl QuorumLossRecoveries {
 }
 
 impl Store {
-    /// Returns whether `replica` predates the last restore. Such a replica does not participate in raft. It is kept
-    /// even if its own log removes it, because the volume snapshots of the other nodes may lack its successor.
+    /// Returns whether `replica` predates the last restore from volume snapshots. Such a replica does not participate
+    /// in raft. It is kept even if its own log removes it from its shard, because the replica that replaced it may be
+    /// missing from the volume snapshots of the other nodes.
     pub(in crate::store) fn predates_last_restore(&self, replica: ReplicaId) -> bool {
         replica < self.cx.config.min_unfenced_replica
     }

@@ -144,8 +144,8 @@ impl SplitScan {
     ) -> Result<ScanProgress, EngineError> {
         for row in RowHeader::scan(&self.view, &self.range.start, &self.range.end)? {
             let (key, RowHeader { row, stats, bytes }) = row?;
-            // Never split at an internal row. Each transaction has a new primary lock, so such splits would produce
-            // empty shards endlessly.
+            // Never split at an internal row, such as a transaction's primary lock. Each transaction creates a new
+            // primary lock, so splitting at them would produce empty shards endlessly.
             if !row.is_hidden_from_clients(&key) {
                 if let Some(boundary) = stop(self, &key)? {
                     return Ok(ScanProgress::FoundSplitKey(boundary));
@@ -432,7 +432,8 @@ impl Splits {
         if scan.is_none() {
             let Some(row) = ApplyState::read(view, shard)? else { return Ok(None) };
             let machine = KvMachine::decode(&row.machine)?;
-            // `PrepareSplit` is committed, but may not be visible in this view yet.
+            // The `PrepareSplit` command is committed, but `view` may be too old to show its effect. In that case, try
+            // again later.
             let Some(ours) = machine.prepared_split().filter(|preparation| preparation.shard == ids.0) else {
                 return Ok(None);
             };

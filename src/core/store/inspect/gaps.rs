@@ -5,8 +5,9 @@ use bytes::Bytes;
 
 use crate::engine::{EngineError, Table, View};
 
-/// The number of bisection steps between an unreadable key and a readable one. This distinguishes keys that agree in up
-/// to 32 bytes after the first byte in which the two bounds differ.
+/// The number of bisection steps in a search for the boundary between unreadable and readable keys. Each step
+/// determines one bit, so the boundary is found to within 32 bytes after the first byte in which the two starting keys
+/// differ.
 const BISECTION_STEPS: usize = 256;
 
 /// An item produced by a scan of a corrupt file.

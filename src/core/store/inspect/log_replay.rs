@@ -21,7 +21,7 @@ use crate::{
 pub enum LogSearchResult {
     /// The row that matches the requested hash.
     Found(Bytes),
-    /// None of the commands that could be applied writes the row.
+    /// Replaying the unapplied log did not produce the wanted row.
     Missing {
         /// The keys whose corrupt values prevented commands from being applied. Repairing them may still yield the row.
         blocked_by: BTreeSet<Bytes>,
@@ -53,7 +53,8 @@ pub fn find_row_in_log(
         let has_key = match &command {
             Command::Write(write, _) => write.key == key,
             Command::Txn(..) | Command::Expire { .. } => true,
-            // Other commands write no values, and depend on shard stats that skipped commands may have left wrong.
+            // Skip all other commands. They write no values, and they depend on the shard's stats, which may be wrong
+            // because this replay skips commands.
             _ => continue,
         };
         let before = machine.encode_metadata();

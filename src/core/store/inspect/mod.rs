@@ -171,8 +171,9 @@ pub(super) fn owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(Ke
         }
         owners.insert(range.start.clone(), (range.clone(), RangeOwner::Garbage));
     }
-    // Orphaned ranges (rows kept from former replicas) may legally overlap other owners: an installing replica is still
-    // listed with its old range, and an unfinished snapshot may lie in an orphaned range that has no rows.
+    // Among the other owners, only an active replica must not overlap an orphaned range (rows kept from a former
+    // replica). A replica that is installing a snapshot may overlap one, because it is still listed with its old range.
+    // So may an unfinished snapshot, if the orphaned range has no rows.
     let owned: Vec<_> = owners.values().map(|(range, _)| range.clone()).collect();
     for range in OrphanedRanges::open(view)?.ranges() {
         let replica =

@@ -120,8 +120,8 @@ pub fn rescue_past_corrupt_pages(
                     }
                     _ => {}
                 },
-                // Rescue the rows of a merged shard too: the store may already have destroyed the replica that held
-                // them.
+                // A merge command carries the rows of the shard that it absorbs. Rescue them too, because the store may
+                // already have destroyed its replica of that shard.
                 Command::Absorb { right, .. } => {
                     for (key, row) in right.rows {
                         Row::decode(&row)?
@@ -130,7 +130,8 @@ pub fn rescue_past_corrupt_pages(
                             .for_each(|own| emit(RescuedItem::UnappliedWrite(key.clone(), Some(own.value))));
                     }
                 }
-                // Other edits depend on the old value, so they yield no value by themselves.
+                // The result of any other edit depends on the key's old value, so no value can be rescued from the log
+                // entry alone.
                 _ => {}
             }
         }

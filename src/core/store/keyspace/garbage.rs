@@ -39,8 +39,8 @@ pub struct Garbage {
     /// The position at which the last sweep stopped. Resuming there avoids scanning past the rows that were just
     /// deleted.
     sweep_cursor: Option<(GarbageId, Vec<u8>)>,
-    /// The remaining grace period for unowned rows, in ticks. It runs down `GRACE_WAITING_FACTOR` times faster when no
-    /// replica is waiting for a snapshot.
+    /// The remaining time, in ticks, for which rows without an owner are kept before they are deleted. It runs down
+    /// `SNAPSHOT_WAIT_GRACE_FACTOR` times faster when no replica is waiting for a snapshot.
     grace_ticks: u64,
 }
 
@@ -182,8 +182,8 @@ impl Garbage {
         self.unknown_bounds_range_count() > 0 && self.ranges().next().is_none()
     }
 
-    /// Deletes as many rows as `budget` allows, from the known ranges first. For garbage whose key range is unknown,
-    /// clears all of `unowned`, the ranges that have no owner.
+    /// Deletes as many garbage rows as `budget` allows, starting with garbage whose key range is known. Garbage with an
+    /// unknown range is deleted by clearing all of `unowned`, the key ranges that have no owner on this store.
     pub fn sweep(&mut self, unowned: Vec<KeyRange>, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
         let next = self.ranges.iter().min_by_key(|(_, range)| range.is_none());
         let Some((owner, range)) = next.map(|(owner, range)| (*owner, range.clone())) else { return Ok(()) };

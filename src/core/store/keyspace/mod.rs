@@ -91,9 +91,9 @@ impl KeySpace {
     pub fn drop_orphaned_ranges(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) {
         for part in self.orphaned_ranges.take(range, replica, batch) {
             let LeaderlessReplica { replica, shard, .. } = part.report;
-            // Garbage with a known range blocks its keys and is deleted immediately. Register the range only if nothing
-            // else uses the keys and no deletion is being delayed. Otherwise, leave the rows to the later sweep of all
-            // keys without an owner.
+            // Registering the range as garbage gets its rows deleted immediately, and keeps new replicas out of the
+            // range until then. Do that only if nothing else uses the keys, and no unowned rows are being kept for a
+            // grace period. Otherwise, leave the rows to the later sweep of all keys without an owner.
             if self.is_unused(&shard.range) && !self.garbage.is_in_grace_period() {
                 self.discard(shard.id, replica, shard.range, batch);
             } else {

@@ -88,8 +88,8 @@ impl Store {
     pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for creation in std::mem::take(&mut self.lifecycle.pending_creations) {
             if let PendingCreation::FirstOfNewShard(shard) = &creation {
-                // Wait until leftover rows are deleted, or the empty shard would serve them as its own. Prophet will
-                // repeat the order.
+                // Do not create the replica until leftover rows are deleted, or the new, empty shard would serve them
+                // as its own. Prophet will repeat its order to create the replica.
                 self.cx.keys.drop_orphaned_ranges(&shard.range, None, batch);
                 if self.has_unowned_rows() {
                     self.cx.keys.garbage.end_grace_period();

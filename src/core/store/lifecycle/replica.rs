@@ -57,8 +57,8 @@ pub struct Replica {
 /// The period for which a shard's stats have not changed.
 #[derive(Clone, Copy)]
 pub struct IdlePeriod {
-    /// The stats that were last seen. A merge resets them to `None`, so that the absorbed rows do not end the idle
-    /// period.
+    /// The shard's stats when they were last checked. A merge resets this to `None`, so that the change in stats from
+    /// the absorbed rows does not count as activity.
     pub stats: Option<ShardStats>,
     pub since: Instant,
 }
@@ -292,7 +292,7 @@ impl Replicas {
     }
 
     /// Moves the state out of the replica of `shard`, so that its raft group can pass to the next state. The replica
-    /// is `Creating` until the caller [sets](Self::set_state) that state.
+    /// is `CreatingReplica` until the caller [sets](Self::set_state) that state.
     pub(super) fn take_state(&mut self, shard: ShardId) -> ReplicaState {
         self.set_state(shard, ReplicaState::Creating(Box::default()))
     }

@@ -62,8 +62,8 @@ impl Store {
             return;
         }
         self.jobs.readers.entry_prefetch_ticks.insert(shard, 0);
-        // Divide the limit among all prefetching shards. Their pages must stay cached until they are used, or they
-        // would be evicted and read repeatedly.
+        // Limit the pages to prefetch to `response_bytes_max`, divided among all shards that are prefetching. A larger
+        // prefetch could evict pages from the cache before they are used, and they would be read repeatedly.
         let keys_max =
             self.cx.config.response_bytes_max as usize / PAGE_BYTES / self.jobs.readers.entry_prefetch_ticks.len();
         let rows = view.prefetcher();

@@ -18,7 +18,7 @@ use crate::{
 pub enum ReadQueue {
     /// Prefetches for client reads.
     Requests,
-    /// Prefetches for the rows that committed entries need.
+    /// Jobs that prefetch the rows needed to apply committed raft entries.
     CommittedEntries,
     /// Jobs that read many rows. They have a lower priority than the other two queues.
     Bulk,

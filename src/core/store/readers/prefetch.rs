@@ -22,7 +22,7 @@ const SHORT_ROW_BYTES: usize = 64;
 /// Prefetches the rows for the read `op`. `page_bytes` is the maximum size of a result page.
 pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), EngineError> {
     let page = |range: &KeyRange, rows_max: u32, bytes_max: u32, depth| {
-        // Prefetch an eighth more, because the page limit does not count row headers.
+        // Prefetch one eighth more bytes than the page may hold, because its size limit does not count row headers.
         let bytes = page_bytes.min(bytes_max as usize);
         let limits = (rows_max as usize, bytes + bytes / 8);
         rows.prefetch_range_in(order_of(op), Table::Data, (&range.start, &range.end), limits, depth)
@@ -148,8 +148,8 @@ pub fn prefetch_for_background_work(
             | BackgroundWork::StaleStagedRows
             | BackgroundWork::SnapshotInstallations => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Header),
         }?;
-        // If the miss was in the value log, fetch that value explicitly. Prefetching only the headers can skip it,
-        // because a row's header may be longer than its first byte suggests.
+        // If the cache miss was in the value log, also prefetch that row's value explicitly. The prefetch of row
+        // headers above may have skipped the value log, because a header may be longer than its first byte suggests.
         if miss.is_in_value_log { rows.prefetch_keys(miss.table, &[(&miss.key, PrefetchDepth::Value)]) } else { Ok(()) }
     })
 }

@@ -65,7 +65,8 @@ struct WritePause {
     purpose: SnapshotPurpose,
     /// The coordinator's pending request. `None` once the view is pinned and the response is sent.
     ticket: Option<Ticket>,
-    /// Whether to pin the view without waiting any longer for leaders to apply their logs.
+    /// Whether to pin the snapshot's engine view now, without waiting any longer for this store's leaders to apply
+    /// their logs.
     must_pin_view_now: bool,
     since: Instant,
     until: Instant,
@@ -87,7 +88,8 @@ pub struct SnapshotShardView {
     unix_millis: Option<u64>,
     /// The shard's revision in the view. See [`ShardViewRevision`].
     revision: u64,
-    /// The first locked keys that the leader knew of when the view was pinned.
+    /// The locked keys that the shard's leader knew of when the read view was pinned. The list may be truncated; see
+    /// `more_locks_from`.
     locked: Vec<Bytes>,
     /// The key from which `locked` may be incomplete, if any.
     more_locks_from: Option<Bytes>,
@@ -117,14 +119,15 @@ struct PinnedSnapshot {
     purpose: SnapshotPurpose,
     /// When this store pinned the view.
     since: Instant,
-    /// The shards that may join the snapshot, if their logs stay unchanged. `None` once the coordinator has sent
-    /// `Resume`, which starts their leadership checks.
+    /// The shards that become part of the snapshot if their raft logs do not change while writes are paused. `None`
+    /// once the coordinator has sent `Resume`, after which the store confirms that it still leads them.
     candidate_shards: Option<Vec<SnapshotShardView>>,
     /// The shards whose leadership is being confirmed, keyed by the token of the confirming read.
     awaiting_leader_confirmation: BTreeMap<u64, SnapshotShardView>,
     /// The shards that this snapshot serves, because a quorum has confirmed their leader, keyed by start key.
     shard_views: BTreeMap<Vec<u8>, SnapshotShardView>,
-    /// The pending `Resume` request, which waits for the leadership confirmations.
+    /// The coordinator's `Resume` request, if it is still unanswered. It is answered once the leadership of this
+    /// snapshot's shards has been confirmed.
     ticket: Option<Ticket>,
     /// When the last request for this snapshot arrived.
     last_request_at: Instant,
@@ -156,7 +159,7 @@ pub struct ConsistentSnapshots {
     /// other users' snapshots are rejected. Cleared when the attempt reaches its `Resume` step.
     admin_reservation: Option<(ConsistentSnapshotId, Instant)>,
     /// Until this time, all write pauses are reserved for the consistent snapshots that scans share
-    /// ([`SnapshotPurpose::Shared`]).
+    /// ([`SnapshotPurpose::SharedByScans`]).
     shared_snapshots_only_until: Instant,
     pinned: BTreeMap<ConsistentSnapshotId, PinnedSnapshot>,
     /// The queued requests for rows, which the next ready cycle serves.
@@ -210,7 +213,7 @@ impl ConsistentSnapshots {
         self.pinned.get(&id).map_or(ConsistentSnapshotReply::NotFound, PinnedSnapshot::shard_ranges_reply)
     }
 
-    /// Builds the response to [`ConsistentSnapshotStep::Revisions`].
+    /// Builds the response to [`ConsistentSnapshotStep::ListShardRevisions`].
     pub fn revisions(&self, id: ConsistentSnapshotId, cx: &Context) -> ConsistentSnapshotReply {
         let Some(snapshot) = self.pinned.get(&id) else { return ConsistentSnapshotReply::NotFound };
         let revisions = snapshot.shard_views.values().map(|shard_view| ShardViewRevision {
@@ -293,7 +296,8 @@ impl ConsistentSnapshots {
     fn insert_pinned(&mut self, id: ConsistentSnapshotId, snapshot: PinnedSnapshot, cx: &Context) {
         let before = self.pinned.insert(id, snapshot);
         assert!(before.is_none(), "consistent snapshot {id} already has a view");
-        // The limit is one higher than configured, because the snapshots that scans share have a reserved slot.
+        // A store may pin one more consistent snapshot than configured, because one slot is reserved for a snapshot
+        // that is shared between scans.
         invariant!(
             self.pinned.len() <= cx.config.snapshots_max.max(2) + 1,
             "too many consistent snapshots: {}",
@@ -378,7 +382,8 @@ impl ConsistentSnapshots {
         }
     }
 
-    /// Removes and returns the shards that may join the consistent snapshot. Only its first `Resume` gets them.
+    /// Removes and returns the shards that may become part of the consistent snapshot `id`. Only the coordinator's
+    /// first `Resume` request gets them, and later calls return `None`.
     pub fn take_candidate_shard_views(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
         self.admin_reservation.take_if(|(reserved_for, _)| *reserved_for == id);
         self.pinned.get_mut(&id)?.candidate_shards.take()
@@ -409,8 +414,8 @@ impl ConsistentSnapshots {
         None
     }
 
-    /// Handles the result of a read that confirms leadership for a consistent snapshot. Returns the response to
-    /// `Resume` after the last confirmation.
+    /// Handles the result of a read that confirms this store's leadership of one shard in a consistent snapshot. After
+    /// the last such read, returns the response to the snapshot coordinator's `Resume` request.
     pub fn confirm_shard_view(&mut self, token: u64, is_confirmed: bool) -> Option<Send> {
         let snapshot = self.pinned.values_mut().find(|snapshot| snapshot.awaiting_leader_confirmation.contains_key(&token))?;
         let shard_view = snapshot.awaiting_leader_confirmation.remove(&token).filter(|_| is_confirmed);
@@ -572,8 +577,8 @@ impl ConsistentSnapshots {
         let expired = self.pinned.iter_mut().filter_map(|(id, snapshot)| {
             snapshot.view.tick();
             let timeout = if snapshot.candidate_shards.is_some() { RESUME_TIMEOUT } else { IDLE_TIMEOUT };
-            // A pinned view prevents the reuse of disk space, but a large backup takes long. Enforce the age limit only
-            // on a full disk.
+            // Release a snapshot for its age only if the disk is full. Its pinned view keeps disk space from being
+            // reused, but a large backup legitimately needs its snapshot for a long time.
             (snapshot.view.is_expired() && is_disk_full || now.since(snapshot.last_request_at) > timeout).then_some(*id)
         });
         expired.collect::<Vec<_>>().into_iter().for_each(|id| self.release(id, out));

@@ -38,8 +38,8 @@ impl Store {
                 let ticket = write.ticket;
                 let before = self.cx.waiting.count_of(shard);
                 self.restart_request(write);
-                // The shard's count of pending requests rises only if the write was proposed, and neither refused nor
-                // queued for another key.
+                // Block the key's wait queue only if the lock request was proposed to raft, rather than refused or
+                // queued for another key. Only a proposal increases the shard's count of pending requests.
                 if is_lock && self.cx.waiting.count_of(shard) > before {
                     self.replicas[shard].block_queue_on(&key, ticket);
                 }
@@ -148,8 +148,8 @@ impl Store {
         }
     }
 
-    /// Handles `Resume`: starts a quorum check of the leadership of each shard whose log is unchanged, and ends the
-    /// write pause.
+    /// Handles the `Resume` step of a consistent snapshot, and ends its write pause. For each shard whose raft log has
+    /// not changed during the pause, asks a quorum to confirm that this store is still the leader.
     fn resume_after_snapshot(&mut self, ticket: Ticket, id: ConsistentSnapshotId) -> Option<ConsistentSnapshotReply> {
         let Some(candidates) = self.jobs.consistent_snapshots.take_candidate_shard_views(id) else {
             return Some(ConsistentSnapshotReply::NotFound);
@@ -177,7 +177,8 @@ impl Store {
                 confirming.insert(token, candidate);
             }
         }
-        // Resume writes only after checking that each shard's log is unchanged, because the writes append to the logs.
+        // Resume the paused writes only now, after checking that no shard's raft log has grown since the snapshot's
+        // view was pinned. The resumed writes append to those logs, and would make that check fail.
         self.end_pause(id);
         self.jobs.consistent_snapshots.await_confirmations(ticket, id, confirming)
     }

@@ -43,7 +43,8 @@ struct Export {
     view: PinnedView,
     /// The time on the shard's TTL clock when the view was pinned, if the pages include TTLs.
     ttl_clock_millis: Option<u64>,
-    /// An upper bound for the Unix time in milliseconds at `time`. See [`crate::wire::Exported::stamp`].
+    /// An upper bound for the Unix time in milliseconds at which the shard's TTL clock showed `time`. See
+    /// [`crate::wire::Exported::ttl_base_unix_millis`].
     unix_millis: Option<u64>,
     pending_request: Option<ExportPageRequest>,
 }
@@ -116,7 +117,8 @@ impl Exports {
             return Err(Refusal::invalid("this export is over; begin the shard again".into()));
         };
         export.view.mark_used();
-        // If a request is already pending, the router has timed out and retried. Reject the earlier one.
+        // If this export already has a pending page request, its sender has timed out and this request is the retry.
+        // Reject the earlier request.
         let earlier = export.pending_request.replace(ExportPageRequest { ticket, from, bytes_max });
         if let Some(ExportPageRequest { ticket, .. }) = earlier {
             cx.out.reply(
@@ -185,7 +187,8 @@ impl Exports {
         if let DataReply::Done(OpResult::Exported(page)) = &mut reply {
             page.ttl_base_unix_millis = export.unix_millis;
         }
-        // Keep the view if the router has requested this page again while it was being read.
+        // After the last page, end the export and release its view, unless the router has requested that page again
+        // while it was being read.
         if !has_more(&reply) && export.pending_request.is_none() {
             self.in_progress.remove(&held.number);
         }

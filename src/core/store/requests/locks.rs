@@ -285,8 +285,8 @@ impl LockScheduler {
             probe!(Transactions, request.op.is_read(), "a follower refuses the read of a held key");
             return Some(Send::Reply { ticket, reply: DataReply::Refused(replica.to_refusal(Refused::NotLeader)) });
         }
-        // Reject now if the next tick would be too late: the sender would time out without knowing that the write had
-        // no effect.
+        // Reject the write now if its deadline may pass before the next tick checks the queue. Otherwise the sender
+        // would time out without learning that the write had no effect.
         if !request.op.is_idempotent() && request.deadline < deadline_cutoff(cx) {
             return Some(Send::Reply { ticket, reply: DataReply::Refused(RefusalCause::Locked.into()) });
         }
@@ -414,7 +414,7 @@ impl LockScheduler {
             let age = now.since(lock.since);
             match ShardView::new(view, shard).row(&key) {
                 Err(EngineError::CorruptRow(reason)) => failed.push((shard, reason)),
-                // Skip a corrupt value: the lock will soon be checked again.
+                // Skip a locked key whose value is corrupt. Its lock will soon be checked again.
                 Err(EngineError::CorruptValue(_)) => {}
                 Err(error) => return Err(error),
                 Ok(Ok(row)) if row.lock().is_some_and(|lock| lock.owner == owner) => {
@@ -466,8 +466,9 @@ pub enum LockDecision {
 }
 
 impl LockDecision {
-    /// Decides whether a request that found `key` locked waits or conflicts. A transaction that runs in a single
-    /// command waits only once, since its other keys may be locked by the time it leaves the queue.
+    /// Decides whether a request that found `key` locked waits for the lock or fails with a conflict. A transaction
+    /// that runs in a single command waits at most once, because its other keys may have been locked by the time `key`
+    /// is released.
     fn for_locked_key(key: &Bytes, request: &PendingDataRequest) -> LockDecision {
         let waits = match &request.op {
             Op::Txn(op) => match &**op {

@@ -403,7 +403,8 @@ impl Store {
         rows: &ShardView,
         is_view_current: bool,
     ) -> Result<Option<Send>, EngineError> {
-        // On an error the request stays pending, and is failed when the replica is quarantined.
+        // Leave the request in `waiting` during the read. If the read returns an error, the replica is quarantined,
+        // which fails its pending requests.
         let Some(request @ PendingDataRequest { ticket, shard, op, wait_state, .. }) = self.cx.waiting.get(token)
         else {
             return Ok(self.jobs.consistent_snapshots.confirm_shard_view(token, true));
@@ -415,8 +416,8 @@ impl Store {
             let reason = "too many bytes are being read at once (limits.memory-max)".into();
             return Ok(Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::overloaded(reason)) }));
         }
-        // A read that panics has changed nothing, so the replica keeps running. The request is rejected permanently,
-        // since it would panic on another store too.
+        // If the read below panics, the replica keeps running, because a read changes no state. The request is then
+        // rejected permanently, since it would panic on another store too.
         let leader_time = || self.cx.waiting.leader_time(token);
         let is_disk_full = self.has_no_space_for_entries();
         let times = self.jobs.ttls.read_times(&self.replicas[shard], request, leader_time, is_disk_full, self.cx.now);
@@ -437,7 +438,8 @@ impl Store {
         let reader = ReadContext { replica, export_view, times, waited_for_txn: waited_for };
         let own = replica.group().filter(|_| is_view_current).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
-        // After two prefetches, block on the disk: the caches may be too small to hold a long page.
+        // If the rows of this read were already prefetched twice, block on the disk instead of prefetching again: the
+        // caches may be too small to hold all rows of a long result page.
         let may_block = !self.jobs.readers.is_enabled() || self.cx.waiting.prefetch_count(token) >= 2;
         let blocking_mode = if may_block { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
         let read = catch_panic(|| blocking_mode.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))

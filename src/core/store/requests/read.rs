@@ -101,9 +101,9 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
     })
 }
 
-/// Returns whether the change history proves that `span` is unchanged. The history belongs to the replica's latest
-/// state, which may be ahead of the view. If a split has since moved keys away, their history has moved too, and
-/// nothing is proven.
+/// Returns whether the replica's change history proves that the keys of `span` are unchanged since the span's revision.
+/// The history reflects the replica's latest state, which may be newer than the snapshot being read. Returns false if a
+/// split has moved some of the keys to another shard, because their history has moved with them.
 fn has_no_changes(span: &Span, replica: &Replica) -> bool {
     let has_keys = replica.machine().is_some_and(|newest| newest.shard().range.covers(&span.range));
     let history = replica.histories.for_watches.as_ref();
@@ -134,8 +134,8 @@ fn read_key(
     let millis_left = match (expiry, times.now) {
         (None, _) => None,
         (Some(_), None) => return Ok(Err(ReadBlocker::LeaderClockUnknown)),
-        // Use the later time: a follower may have applied the write that set this TTL after the leader's time was
-        // sampled.
+        // Compute the remaining TTL from the later of the leader's time and this replica's shard time. A follower may
+        // have applied the write that set this TTL after the leader's time was sampled.
         (Some(expiry), Some(now)) => Some(expiry.saturating_sub(now.max(shard.time()?)).max(1)),
     };
     let found = found.map(|VersionedValue { version, value, .. }| {

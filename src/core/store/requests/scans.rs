@@ -46,7 +46,8 @@ impl DetachedScan {
         }) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
             Ok(Err(EngineError::NotCached(_))) => ScanResult::NotCached,
-            // The store will hit the same lock, expired key or error on its own scan, and can handle it.
+            // The scan hit a lock, an expired key or an error. Hand it back to the store, which will hit the same
+            // obstacle when it repeats the scan, and can handle it.
             _ => ScanResult::NeedsStoreLoop,
         }
     }
@@ -64,7 +65,8 @@ pub enum ScanResult {
     Page(OpResult),
     /// The scan needs rows that are not cached, and was not allowed to block.
     NotCached,
-    /// The scan needs the store, and must be sent back as [`Input::Rescan`](crate::store::Input::Rescan).
+    /// The scan cannot finish outside the store's event loop, and must be sent back to the store as
+    /// [`Input::RetryDetachedScan`](crate::store::Input::RetryDetachedScan).
     NeedsStoreLoop,
 }
 

@@ -32,8 +32,8 @@ pub enum WaitState {
     DequeuedFrom(Bytes),
     /// A read that has waited for this transaction. Any other lock on the key was taken after the read began.
     WaitedFor(TxnId),
-    /// A [scan that ran outside the store's loop](super::scans) and was handed back to the store, and has not waited
-    /// for a lock.
+    /// A [scan that ran outside the store's loop](super::scans), and was handed back for the store to finish. It has
+    /// not waited for any lock yet.
     Rescan,
     /// A local read, which needs no read index and has not waited. If it finds a lock, it continues as an ordinary
     /// read.

@@ -62,8 +62,8 @@ impl Store {
     fn receive_chunk(&mut self, chunk: SnapshotChunk) {
         let shard = chunk.head.shard;
         if let Some(SnapshotInstallRecord { header, id, .. }) = self.replicas.installing_mut(shard) {
-            // Report progress. Without a response, the sender would start a newer snapshot, which would take just as
-            // long to install.
+            // The replica is installing a snapshot. Keep acknowledging chunks of that snapshot: without a response, the
+            // sender would start a newer one, which would take just as long to install.
             if (*id, header.from) == (chunk.id, chunk.head.from) {
                 planted!(InstallSilently, return);
                 probe!(Snapshots, "the sender of a snapshot hears that its installation goes on");
@@ -158,7 +158,9 @@ impl Store {
         }
         let IncomingSnapshot { header, id, stage_id, bypasses_staging: is_in_place, .. } = incoming;
         let to_clear = if is_in_place {
-            // From here on, the installation record protects the rows. Nothing was staged, so nothing has to be moved.
+            // The rows were written directly to the data table, so none have to be moved or cleared. Remove the mark
+            // that would make them garbage after a crash: the installation record, written in this batch, keeps them
+            // from now on.
             Garbage::mark_snapshot_finished(shard, batch);
             Vec::new()
         } else {

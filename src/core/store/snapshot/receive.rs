@@ -126,7 +126,8 @@ impl IncomingSnapshots {
         self.by_shard.contains_key(&shard)
     }
 
-    /// Returns the shards whose incoming snapshots overlap `right`, and have no newer epoch version than it.
+    /// Returns the shards for which this store is receiving a snapshot that overlaps the key range of `right`, and
+    /// whose epoch version is not newer than that of `right`.
     pub fn older_overlapping(&self, right: &Shard) -> Vec<ShardId> {
         let is_older = |header: &RaftMessage| {
             let is_within = header.range.as_ref().is_some_and(|range| range.overlaps(&right.range));
@@ -342,8 +343,9 @@ fn stage(
 ) -> Result<(), EngineError> {
     let shard = incoming.header.shard;
     let range = incoming.header.range.as_ref().expect("snapshot header has a range");
-    // Write in place only if the range is empty. Unowned rows there may be in their grace period or belong to a
-    // quarantined replica, and must stay until the installation. The check costs one lookup per snapshot.
+    // Write the snapshot's rows directly to the data table, without staging them, only if that table has no rows in the
+    // range. Existing rows may be kept for a grace period or belong to a quarantined replica, and must stay until the
+    // snapshot is installed. The check costs one lookup per snapshot.
     let is_empty =
         || Ok::<_, EngineError>(batch.scan_previews(Table::Data, &range.start, &range.end)?.next().is_none());
     if chunk.number == 0 && !has_data && BlockingMode::Blocking.run(is_empty)? {

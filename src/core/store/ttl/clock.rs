@@ -28,7 +28,8 @@ use crate::{
 /// stall.
 const POST_STALL_BACKLOG_WINDOW: Duration = Duration::from_secs(1);
 
-/// A stall of this process. The store's own time excludes stalls, so that peers do not appear to have timed out.
+/// A period in which this process did not run, for example because it was suspended. The store's clock does not advance
+/// during a stall, so that its peers do not appear to have timed out afterwards.
 #[derive(Clone, Copy)]
 pub(super) struct ProcessStall {
     ended: Instant,
@@ -64,8 +65,9 @@ impl Ttls {
         if group.is_leader() && group.leadership().1 == entry.term {
             return;
         }
-        // An entry without an arrival time comes from the replica's own log, or from a later leader, so its timestamp
-        // may be old.
+        // Look up when the entry arrived, in order to start the TTL clock from that moment. The arrival time is unknown
+        // if the entry was read from the replica's own log, or was sent by a later leader. In both cases the entry's
+        // timestamp may be old.
         let arrival = group.arrival_time(entry.index, entry.term).filter(|_| !entry.is_snapshot);
         let is_fresh = |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended + POST_STALL_BACKLOG_WINDOW);
         let has_gap = !arrival.is_some_and(is_fresh);
@@ -82,7 +84,8 @@ impl Ttls {
                 clock.time += length.as_millis() as u64;
             }
             ttl.record_outage();
-            // Log a fresh timestamp: followers may have stalled too, between the arrival of an entry and its commit.
+            // Have the leader write a fresh timestamp to the raft log. Its followers may have stalled too, between the
+            // arrival of an entry and its commit, which would leave their TTL clocks behind.
             ttl.require_time_logging();
         }
     }

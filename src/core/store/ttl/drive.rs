@@ -28,7 +28,9 @@ impl Store {
     /// wall clocks.
     pub(in crate::store) fn time_for_proposal(&mut self, shard: ShardId) -> Result<u64, Refused> {
         if !self.replicas.group(shard).is_some_and(Group::is_leader) {
-            // Return a placeholder: the group rejects the proposal itself, which also wakes it if it is quiesced.
+            // This replica is not the leader, so its raft group will reject the proposal and the time is irrelevant.
+            // Return a placeholder instead of an error, because passing the proposal to the group also wakes it if it
+            // is quiesced.
             return Ok(1);
         }
         if !self.replicas[shard].is_leader_with_valid_clock() {

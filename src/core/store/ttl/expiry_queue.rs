@@ -49,7 +49,8 @@ impl ExpiryQueue {
         self.complete_until < time
     }
 
-    /// Forgets that keys were evicted, because the TTL scan is about to visit all rows again.
+    /// Forgets that keys were evicted from this queue for lack of room. Call this when a scan of all rows starts,
+    /// because the scan finds those keys again.
     pub fn reset_evictions(&mut self) {
         self.complete_until = u64::MAX;
     }

@@ -48,7 +48,7 @@ use crate::{
 
 /// The maximum bytes of rows that the TTL scan examines in one ready cycle.
 const SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("expiry-slice-bytes", 256 << 10);
-/// The maximum bytes of keys in one `Expire` entry, plus one key.
+/// The limit on the total size in bytes of the keys in one `Expire` entry. The last key may exceed it.
 const EXPIRE_ENTRY_BYTES_MAX: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
 /// The minimum capacity of each shard's expiry queue, in keys, regardless of the number of shards.
 const QUEUE_KEYS_MIN: usize = 1024;
@@ -71,7 +71,7 @@ struct RemovalPlan {
     /// The expired keys to propose for removal, or `None` if no proposal is due. An empty list means that the proposal
     /// only logs the time on the shard's TTL clock.
     keys_to_remove: Option<Vec<(Bytes, u64)>>,
-    /// Whether reads have to wait for the removals proposed so far.
+    /// Whether some keys expired so long ago that reads must wait until the removals proposed so far are applied.
     has_overdue_keys: bool,
 }
 
@@ -240,14 +240,14 @@ impl Ttls {
         let shard = replica.shard;
         let is_scanning = self.scan_cursors.contains_key(&shard);
         let entry_bytes = expire_entry_bytes_max(&cx.config);
-        // Call `expiries` even if the shard may not propose, since it drops the state of a replica that no longer
-        // leads.
+        // Call `expiries` even if the shard may not propose a removal now, because the call also drops the expiry state
+        // of a replica that is no longer the leader.
         let (expiries, machine) = self.expiries(replica, cx)?;
         expiries.must_log_time |= has_new_follower?;
         let has_overdue_keys = expiries.has_overdue_keys();
         let removal = expiries.next_removal(machine.time(), entry_bytes);
-        // A new scan would find the queued keys again, so start it only after the removal of all expired ones is
-        // proposed.
+        // Rescan the shard's rows if keys that were evicted from the expiry queue may have expired. Wait until no
+        // expired key is left in the queue, because the scan would only find those keys again.
         let has_expired = expiries.queue.earliest_expiry().is_some_and(|expiry| expiry < expiries.ttl_clock_millis);
         if !is_scanning && !has_expired && expiries.queue.has_evicted_before(expiries.ttl_clock_millis) {
             expiries.queue.reset_evictions();
@@ -332,8 +332,9 @@ fn scan_rows(
             return Ok(false);
         }
         let header = RowHeader::read(view, &key)?.unwrap_or_default();
-        // Charge the row's full size if its value had to be read. Otherwise one step of the scan could read more bytes
-        // than a prefetch loads, and would keep missing the cache.
+        // If decoding the header may have required reading the whole value, charge the row's full size to the budget.
+        // Otherwise one step of this scan could read more bytes than were prefetched for it, and would keep hitting
+        // uncached rows.
         budget.charge_row(key.len() + if header.may_exceed_preview() { header.bytes } else { header.bytes.min(QUEUED_KEY_BYTES) });
         let row = header.row;
         if let Some(lock) = row.lock {

@@ -70,9 +70,9 @@ impl Ttls {
         Ok(expiry)
     }
 
-    /// Returns the timestamp that `replica` must have applied from its log before a view is pinned for a request that
-    /// arrived at `arrived`, so that the view hides the keys that had expired by then. Returns zero if the leader knows
-    /// that there were none.
+    /// Returns the shard time that `replica` must reach, by applying its log, before an engine view is pinned for a
+    /// request that arrived at `arrived`. The view then hides all keys that had expired when the request arrived.
+    /// Returns zero if the leader knows that there were no such keys.
     fn required_log_time(&self, replica: &Replica, arrived: Instant) -> u64 {
         let time = replica.ttl.time_at(arrived);
         let overdue = time.saturating_sub(EXPIRY_GRACE_MILLIS);
@@ -85,8 +85,9 @@ impl Ttls {
         if has_none { 0 } else { time }
     }
 
-    /// Returns whether a view of the applied state of `replica` may show a key that was already past its expiry and
-    /// grace period at `arrived`, when a consistent snapshot was requested.
+    /// Returns whether a view of the applied state of `replica` may show an overdue key. A key is overdue if both its
+    /// TTL and the grace period after it had run out at `arrived`, the time at which a consistent snapshot was
+    /// requested.
     pub fn may_show_expired_keys(&self, replica: &Replica, arrived: Instant) -> bool {
         let is_behind = |time| time < self.required_log_time(replica, arrived);
         replica.ttl.clock_may_have_missed_time() || replica.applied_time().is_some_and(is_behind)

@@ -74,8 +74,8 @@ impl ShardTtl {
 /// `since`.
 #[derive(Clone, Copy)]
 pub struct ShardClock {
-    /// The instant at which the clock showed `time`. Zero until the store's first input, since it does not know the
-    /// node's time before that.
+    /// The instant at which the shard's clock showed `time`. It is zero until the store handles its first input,
+    /// because only inputs tell the store the node's current time.
     pub since: Instant,
     pub time: u64,
     /// Whether the clock may have missed a long interval, such as downtime before a restart.
@@ -116,7 +116,8 @@ pub(super) struct ExpiryState {
     /// Whether the new leader still has to start scanning its rows for TTLs and locks. The scan waits until all entries
     /// of earlier leaders are applied.
     pub must_scan: bool,
-    /// Whether the leader must log a timestamp, because a replica's clock may have missed some time.
+    /// Whether the leader must write the current time of the shard's TTL clock to the raft log, because a replica's
+    /// copy of that clock may have missed some time.
     pub must_log_time: bool,
     /// The keys of each removal in flight, by proposal token, with their expiries in ascending order.
     pub removals_in_flight: BTreeMap<u64, Vec<(Bytes, u64)>>,
@@ -124,8 +125,8 @@ pub(super) struct ExpiryState {
 
 impl ExpiryState {
     pub fn new(group: &Group<KvMachine>, machine: &KvMachine, now: Instant) -> ExpiryState {
-        // No scan is needed if the shard's last timestamp is zero after all earlier entries are applied: no key has
-        // ever had a TTL.
+        // A new leader scans its shard for keys with TTLs. It can skip the scan if it has applied the entries of all
+        // earlier leaders and the shard's last timestamp is still zero, because then no key has ever had a TTL.
         let must_scan = machine.time() > 0 || !group.has_applied_own_term();
         probe!(Ttls, machine.time() > 0, "a new leader goes on with the time of its shard");
         ExpiryState {
@@ -164,7 +165,7 @@ impl ExpiryState {
 
     /// Returns the keys for the next `Expire` proposal, or `None` if none is due. An empty list means that the proposal
     /// only logs the time. Keys are batched while a proposal is in flight, unless they become overdue and would block
-    /// reads. `logged_time` is the last timestamp in the log.
+    /// reads. `last_applied_timestamp` is the last timestamp in the log.
     pub fn next_removal(&mut self, logged_time: u64, bytes_max: usize) -> Option<Vec<(Bytes, u64)>> {
         let is_urgent = self.queue.earliest_expiry().is_some_and(|expiry| self.is_overdue(expiry));
         let may_add =

@@ -19,7 +19,7 @@ pub struct ConsistentSnapshotRevisions {
     pub stores: Vec<(StoreId, Incarnation)>,
     /// The revision and all locked keys of each shard, in key order. The shards cover the whole key space.
     pub shard_views: Vec<ShardViewRevision>,
-    /// The times of the shards that have a timestamp.
+    /// The reading of each shard's TTL clock in the snapshot. Shards without such a clock are omitted.
     pub times: Vec<ShardViewTime>,
 }
 

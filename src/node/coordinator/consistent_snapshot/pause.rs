@@ -32,7 +32,7 @@ pub(super) struct PauseHistory {
 pub(super) enum PauseRefusal {
     RetryLater(String),
     /// The store currently pauses its writes only for shared snapshots, each of which serves many scans. The caller
-    /// must copy such a snapshot instead of taking its own; see [`ConsistentSnapshotReply::UseShared`].
+    /// must copy such a snapshot instead of taking its own; see [`ConsistentSnapshotReply::MustUseSharedSnapshot`].
     MustUseSharedSnapshot,
 }
 

@@ -176,7 +176,7 @@ impl ConsistentSnapshotCoordinator {
     }
 
     /// Waits, on behalf of one reader, for the next snapshot that this node takes for scans to share. The reader must
-    /// call [`Self::release_shared`] afterwards.
+    /// call [`Self::release_shared_snapshot`] afterwards.
     pub async fn await_hosted_snapshot(&self, needed: KeyRange) -> Result<SharedSnapshot, Error> {
         let (reply, receiver) = oneshot::channel();
         let was_running = {
@@ -242,8 +242,8 @@ impl ConsistentSnapshotCoordinator {
         cooldowns.max().unwrap_or_default()
     }
 
-    /// Attempts one snapshot for the scans that are currently waiting. A scan that is not served keeps waiting if the
-    /// next attempt is likely to succeed.
+    /// Makes one attempt to take a consistent snapshot for the scans that are currently waiting for one. A scan that
+    /// this attempt does not serve keeps waiting if the next attempt is likely to succeed.
     async fn take_snapshot_for_waiting_scans(&self, id: ConsistentSnapshotId, is_announced: bool) {
         let waiters = std::mem::take(&mut lock(&self.host_state).waiting);
         let step = |length| {

@@ -20,7 +20,8 @@ use crate::router::Router;
 /// Total timeout for reading the locks of all stores. A recovery preview waits for this search, and must respond before
 /// `ctl` times out.
 const LOCK_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// No further page is requested from a store that has reported this many keys.
+/// The limit on the locked keys that are collected from one store. Once a store has reported this many, no further page
+/// is requested from it.
 const KEYS_PER_STORE_MAX: usize = 10_000;
 
 /// Searches all surviving stores in `preview` for locked keys whose primary lock is in a shard without a quorum.

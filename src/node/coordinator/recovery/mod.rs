@@ -121,8 +121,8 @@ impl RecoveryCoordinator {
         lost_members.retain(|member| lost.contains(&member.name));
         let responses =
             join_all(lost_members.iter().map(|member| self.call_member(member, ProphetRequest::LastLogPosition))).await;
-        // A node that lost its data directory also responds, but with another reply, because it is no longer a member.
-        // It still counts as lost.
+        // A node that has lost its data directory responds too, but it is no longer a member, so it sends neither of
+        // the replies below. Such a node still counts as lost.
         let is_running =
             |(_, response): &(_, _)| matches!(response, Ok(ProphetReply::LogEnd(_) | ProphetReply::RetryLater(_)));
         match lost_members.iter().zip(responses).find(is_running) {

@@ -42,8 +42,8 @@ pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<Cluster
                 inventory.unresponsive_stores().map(|store| store.client_address.clone()).filter(&mut is_new).collect();
             members = inventory.members().map(|member| member.rpc_address.clone()).filter(is_new).collect();
         }
-        // All other nodes are discovered through this node's own response. Without it, the result would wrongly show no
-        // survivors.
+        // This poll starts by querying this node itself, and learns of all other nodes from that response. Without it,
+        // the result would wrongly show that no node has survived.
         if !has_response {
             return Err(Error::new(Cause::ProphetUnavailable, "this node did not report its own replicas; try again"));
         }

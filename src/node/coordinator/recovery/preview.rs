@@ -189,8 +189,9 @@ impl SurvivingReplicas<'_> {
             }
             let (own, merged) = self.partition_by_surviving_data(&shard);
             predictions.extend(self.predict_without_quorum(&own, Some(&shard), &kept));
-            // The prediction for the merged keys is not final: a replica's log may still contain the merge, and
-            // applying it would give the replica those keys.
+            // `merged` holds the keys that the shard gained in a merge which its surviving replicas have not applied.
+            // The prediction for these keys is not final: a replica's log may still contain the merge, and applying it
+            // would give the replica those keys.
             let parts = merged.iter().flat_map(|range| self.predict_without_quorum(range, None, &kept));
             predictions.extend(parts.map(|part| RangePrediction { id: Some(shard.id), is_final: false, ..part }));
         }
@@ -253,7 +254,8 @@ impl SurvivingReplicas<'_> {
         let survives = |peer: &Peer| self.replicas.contains_key(&peer.store);
         let mut predictions = Vec::new();
         for range in range.subtract(empty.clone()) {
-            // A surviving voter without data may have been removed long ago, or may still receive its data.
+            // The prediction is not final if a majority of the voters are on surviving stores. A voter that has no data
+            // there may have been removed long ago, but it may also still receive its data and restore the quorum.
             let may_improve = shard.is_some_and(|shard| has_majority(shard, survives));
             predictions.push(RangePrediction { range, id, fate: Fate::OneReplica, is_final: !may_improve });
         }

@@ -55,14 +55,14 @@ impl Backlog {
         Backlog { unread: Mutex::default(), has_unread: Notify::new(), response_memory_permits: share, share_bytes }
     }
 
-    /// Reserves part of the connection's share for a read response, unless that would have to wait. A response larger
-    /// than the share takes all of it.
+    /// Reserves `bytes` for a read response from this connection's share of the node's response memory. Returns `None`
+    /// instead of waiting. A response that is larger than the share reserves all of it.
     pub fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         self.response_memory_permits.clone().try_acquire_many_owned(self.permits(bytes)).ok()
     }
 
-    /// Reserves part of the connection's share for a read response, waiting until the client has read enough earlier
-    /// responses.
+    /// Reserves `bytes` of the memory that this connection may use for read responses. If too little is free, waits
+    /// until the client has read enough earlier responses.
     pub async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
         self.response_memory_permits.clone().acquire_many_owned(self.permits(bytes)).await.expect("the semaphore is never closed")
     }

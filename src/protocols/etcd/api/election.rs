@@ -48,8 +48,8 @@ const SORT_BY_CREATE: i32 = 2;
 /// The state of one `Lock` or `Campaign` call.
 struct Candidate {
     leader_key: LeaderKey,
-    /// The revision at which this call wrote the key. A later call with the same lease takes the key over by writing it
-    /// again.
+    /// The revision at which this call wrote the candidate's key. A later call with the same lease takes over the
+    /// candidacy by writing that key again.
     written_revision: i64,
     /// Whether it is certain that no earlier call with the same lease was told that this candidate is the leader. That
     /// holds if this call created the candidate's key, or saw it waiting behind another candidate.
@@ -263,7 +263,8 @@ impl Session {
                 probe!(Etcd, "a candidate for an etcd lock waits");
                 listener.woken().await;
             } else {
-                // The predecessor may have been deleted before this subscription, so read again instead of waiting.
+                // Subscribe to the key of the candidate ahead of this one. That key may have been deleted before the
+                // subscription began, so read the candidates again instead of waiting.
                 predecessor_subscription = Some(listener.subscribe(predecessor, 1));
             }
         }
@@ -300,8 +301,8 @@ impl Session {
     async fn withdraw(&self, Candidate { leader_key, written_revision, is_first_election_win: is_first_to_lead }: &Candidate) {
         let mut remove = delete(&leader_key.key);
         if !is_first_to_lead {
-            // The lock's current holder may have repeated its call, and giving up that second call must not release the
-            // lock. So delete the key only if an older candidate exists.
+            // Delete the candidate's key only if an older candidate exists. Otherwise the key holds the lock: its
+            // holder may have repeated the call, and abandoning that second call must not release the lock.
             let KeyRange { start, end } = candidates_range(&leader_key.name);
             let is_oldest = Compare {
                 result: COMPARE_GREATER,

@@ -65,7 +65,7 @@ impl RequestReader {
         let bytes_max = self.shared.limits.message_bytes();
         let message = match self.json_schema {
             Some(fields) => {
-                // Scale the limit, because base64 encodes three bytes as four.
+                // Allow a JSON body to be a third larger than `bytes_max`, because base64 encodes three bytes as four.
                 while self.fill().await? {
                     if self.buffer.len() > bytes_max / 3 * 4 {
                         return Err(Status::TOO_LARGE);
@@ -144,7 +144,7 @@ impl RequestReader {
     }
 
     /// Waits for the next frame of the body. A partly received message must be completed, or grow by
-    /// [`PROGRESS_BYTES`], within the request timeout.
+    /// [`DEADLINE_EXTENSION_BYTES`], within the request timeout.
     async fn wait_for_frame(&mut self) -> Result<Option<Result<Frame<Bytes>, axum_core::Error>>, Status> {
         if !self.has_single_request && self.is_buffer_empty() && self.body.size_hint().lower() == 0 {
             return Ok(self.body.frame().await);

@@ -24,7 +24,7 @@ use crate::{
     write::{handover, routing},
 };
 
-/// The interval at which a node checks which shards it leads. The check is local, and sends no messages.
+/// The interval at which the etcd layer checks which shards its node leads. The check is local, and sends no messages.
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which a node that leads one of the layer's shards scans for keyspaces with leases. Scanning is
 /// needed because a restore or an import can add leases without any etcd client connecting.

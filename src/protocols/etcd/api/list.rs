@@ -36,7 +36,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct StreamedRange {
     /// The request, pinned to the revision at which the response was measured.
     request: RangeRequest,
-    /// The keyspace's generation when the response was measured. It changes if an admin tool replaces the contents.
+    /// The keyspace's generation when the size of the response was measured. The generation changes when an admin tool
+    /// replaces the keyspace's contents.
     generation: u64,
     keys: usize,
     /// The encoded size of all key-value pairs in the response.

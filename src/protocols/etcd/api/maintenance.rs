@@ -124,8 +124,8 @@ pub(crate) async fn status(
     Ok(frame(&status))
 }
 
-/// Reads the part of the status that needs a quorum, without the sizes. Also returns the name of the keyspace, if it
-/// may have rows.
+/// Reads the fields of the `Status` response that need a quorum, leaving out the database sizes. Also returns the name
+/// of the caller's keyspace, if that keyspace may have rows.
 async fn quorum_status(
     layer: &Layer,
     caller: Box<dyn Caller>,

@@ -14,7 +14,7 @@ use crate::{
     mvcc::SharedResources,
 };
 
-/// A result is cached for this many times the duration of its measurement.
+/// A measured keyspace size is cached for the time that its measurement took, multiplied by this factor.
 const CACHE_DURATION_FACTOR: u32 = 50;
 /// How long a caller waits for a new measurement before it falls back to the cached result.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(500);

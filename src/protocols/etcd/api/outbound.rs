@@ -20,8 +20,8 @@ impl ResponseSender {
     pub async fn send(&self, response: Bytes) -> Result<(), Status> {
         let response = self.backlog.track(response, self.session.cache().host().now());
         let permit = self.sender.reserve().await.map_err(|_| Status::unavailable("the client has disconnected"))?;
-        // Check the login before each response, so that a removed user gets no more data while the periodic check is
-        // asleep.
+        // A stream's login is also checked periodically. Check it before each response too, so that a removed user gets
+        // no more data between two periodic checks.
         self.session.require_valid_login()?;
         permit.send(Ok(response));
         Ok(())

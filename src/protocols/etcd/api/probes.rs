@@ -42,7 +42,7 @@ pub(crate) async fn handle_probe(layer: &Layer, uri: &Uri) -> Result<(StatusCode
     })
 }
 
-/// Fails unless the node is ready and can read a row of the layer from a quorum.
+/// Fails unless the node is ready, and can do a linearizable read of one of the etcd layer's rows.
 pub(crate) async fn require_serving(shared: &SharedResources) -> Result<(), Status> {
     shared.host.readiness().await?;
     shared.host.require_registered()?;

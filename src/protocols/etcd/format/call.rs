@@ -122,7 +122,7 @@ pub(crate) struct Reply {
     /// The gRPC status code of the error, or zero on success.
     #[prost(uint32, tag = 1)]
     pub code: u32,
-    /// The error message, or the URL in response to [`Command::Url`].
+    /// The error message, or the URL in response to [`Command::GetClientUrl`].
     #[prost(string, tag = 2)]
     pub text: String,
     #[prost(int64, tag = 3)]

@@ -129,7 +129,7 @@ impl Head {
         self.revision == 1 && !self.is_closed
     }
 
-    /// Returns `self`, or fails with [`Cause::Closed`] if an admin tool has closed the keyspace.
+    /// Returns `self`, or fails with [`Cause::KeyspaceClosed`] if an admin tool has closed the keyspace.
     pub(crate) fn ensure_open(self) -> Result<Head, Error> {
         if self.is_closed { Err(Cause::KeyspaceClosed.into()) } else { Ok(self) }
     }
@@ -140,7 +140,7 @@ impl Head {
         self.revision != other.revision && self.revision.cmp(&other.revision) != self.commits.cmp(&other.commits)
     }
 
-    /// Returns the highest revision that the keyspace has ever had, in any generation.
+    /// Returns the highest revision that the keyspace has ever had, including before its contents were last replaced.
     pub fn highest_revision(&self) -> i64 {
         self.revision.max(self.former_revision)
     }

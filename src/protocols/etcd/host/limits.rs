@@ -72,8 +72,9 @@ impl Limits {
             part_bytes: PART_BYTES.get().min(row_bytes / 2).min(memory / 64),
             tail_bytes: LOG_TAIL_CACHE_BYTES.get().min(memory / 16),
             cache_bytes: LOG_TAIL_CACHE_BYTES.get().min(memory / 32),
-            // Let deletions use a sixteenth of `limits.disk-reserve`. Even with their copies in the raft log and the
-            // WAL, that stays well below half of the disk reserve, beyond which a compaction would be rejected too.
+            // On a full disk, let deletions use a sixteenth of `limits.disk-reserve`. Even with their copies in the
+            // raft log and the WAL, they then use well below half of the disk reserve. Once half is used, even an etcd
+            // compaction would be rejected.
             disk_reserve_bytes: usize::try_from(limits.disk_reserve / 16).unwrap_or(usize::MAX),
             response_bytes: limits.bodies_bytes_max(),
             write_response_bytes: limits.bodies_bytes_max().min(limits.queue_bytes_max() as usize / 2),

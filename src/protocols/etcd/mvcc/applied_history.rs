@@ -14,21 +14,22 @@ use matrixkv_base::types::Instant;
 
 use crate::host::Freshness;
 
-/// The maximum distance between the oldest and the newest applied revision that are kept. Each read replays the log
-/// from the applied revision that it uses, so this bounds the cost of a read.
+/// The maximum difference between the oldest and the newest revision in an `AppliedHistory`. A read replays the
+/// keyspace's log from one of these revisions, so this bounds the cost of a read.
 const REVISIONS_MAX: i64 = 2048;
 
 /// The recent applied revisions of a keyspace, each with the time at which this node first saw it. Both are ascending.
 #[derive(Default)]
 pub(super) struct AppliedHistory(VecDeque<(Instant, i64)>);
 
-/// The oldest applied revision that a read may assume for rows from the local replica, and how fresh the replica must
-/// be for that. Captured when the read starts.
+/// What a read may assume about the rows on the local replica, which can be stale: if the replica satisfies
+/// `freshness`, its rows reflect at least the revision `oldest`. Captured when the read starts.
 #[derive(Clone, Copy)]
 pub(super) struct AppliedSpan {
     /// How recently the local replica must have served a linearizable read.
     pub freshness: Freshness,
-    /// The oldest usable applied revision, which the node saw at [`Freshness::required`].
+    /// The oldest applied revision of the keyspace that a read may assume for rows from the local replica. This node
+    /// saw that revision at the time [`Freshness::last_read_required_after`].
     pub oldest_revision: i64,
 }
 

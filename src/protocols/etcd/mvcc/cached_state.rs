@@ -24,7 +24,8 @@ pub(super) struct CachedState {
     /// The latest value of the keyspace's head (metadata) row that this node has seen, or `None` before the first read.
     head: Option<Head>,
     pub tail: LogTail,
-    /// The recent applied revisions, which determine how stale a read from the local replica may be.
+    /// The keyspace's recent applied revisions, with the times at which this node saw them. They determine how stale a
+    /// read from the local replica may be.
     pub applied_history: AppliedHistory,
     pub history: HistoryCache,
     pub overlays: OverlayCache,
@@ -82,8 +83,8 @@ impl CachedState {
         self.head().is_some_and(|cached| cached.generation == head.generation)
     }
 
-    /// Determines how `head` relates to the cached head. `before` is the head that was cached when the read of `head`
-    /// began.
+    /// Determines whether a newly read `head` (the keyspace's metadata row) continues the cached history, starts a new
+    /// one, or is outdated. `before` is the head that was cached when the read of `head` began.
     pub fn relation_to_cached_head(&self, before: Option<&Head>, head: &Head) -> Lineage {
         let generation = |head: Option<&Head>| head.map(|head| head.generation);
         if generation(self.head()) != generation(before) {
@@ -91,10 +92,11 @@ impl CachedState {
         }
         let follows =
             before.is_some_and(|before| before.generation == head.generation && before.commits <= head.commits);
-        // Also check that the revision and the commit count are consistent with the cached ones. A recovery from quorum
-        // loss can lose commits, and new commits may have restored the count before an idle node looks again. Without
-        // this check, the node's watch subscriptions would stay at a revision beyond the keyspace's, and its watch
-        // streams would spin instead of sleeping.
+        // The commit count alone does not prove that `head` continues the cached history. A recovery from quorum loss
+        // can lose commits, and new commits may have made up the count before an idle node reads the head again. So
+        // also check that the revision and the commit count agree with the cached ones. Otherwise the node's watch
+        // subscriptions would stay at a revision beyond the keyspace's, and its watch streams would spin instead of
+        // sleeping.
         if follows && !self.head().is_some_and(|cached| cached.contradicts(head)) {
             Lineage::SameHistory
         } else {
@@ -121,8 +123,8 @@ impl CachedState {
             *cached = head.clone();
         }
         batches.into_iter().for_each(|batch| self.tail.push(batch, size));
-        // If the cached log ends before the applied revision, discard it and restart there. Reads of the latest
-        // revision need no earlier log rows.
+        // If the cached log ends before the applied revision, replace it with an empty cache that starts after that
+        // revision. Reads of the latest revision need no earlier log rows.
         if self.tail.end < head.applied {
             self.tail = LogTail::starting_after(head.applied);
         }

@@ -117,8 +117,9 @@ impl KeyspaceCache {
         Reply::decode_outcome(self.host().call(node, call.encode_to_vec().into(), timeout).await?)
     }
 
-    /// Returns whether this keyspace is unused, or not known to be used. `ctl etcd give` can assign the default
-    /// keyspace to the user of an unused keyspace, and may already have done so.
+    /// Returns whether the default keyspace may take the place of this user's keyspace, because this one is unused or
+    /// not known to be used. `ctl etcd give` can assign the default keyspace to the user of an unused keyspace, and may
+    /// already have done so.
     pub fn may_be_replaced_by_default(&self) -> bool {
         !self.name.is_empty() && self.lock().head().is_none_or(Head::is_unused)
     }
@@ -129,7 +130,7 @@ impl KeyspaceCache {
         self.shared.default_owner().is_some_and(|owner| *owner == self.name) && self.may_be_replaced_by_default()
     }
 
-    /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced) by the default keyspace.
+    /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced_by_default_keyspace) by the default keyspace.
     pub fn replaced_error() -> Error {
         Error::unavailable("the user has got the keyspace default in place of this one")
     }
@@ -335,8 +336,8 @@ impl KeyspaceCache {
         if batches.is_empty() { Err(Cause::Compacted.into()) } else { Ok(batches) }
     }
 
-    /// Looks up the log rows after `revision` in the cache of older rows. On a miss, returns the cache's current epoch
-    /// as the error.
+    /// Looks up the log rows after `revision` in the cache of older log rows. On a miss, the error is the cache's
+    /// current epoch, which the caller passes back when it adds the rows that it has read from storage.
     fn lookup_history(&self, revision: i64, head: &Head) -> Result<Vec<Arc<LogBatch>>, u64> {
         let (now, mut state) = (self.host().now(), self.lock());
         state.history.used_at = now;
@@ -402,9 +403,9 @@ impl KeyspaceCache {
         Program { conditions, then, otherwise: Vec::new() }
     }
 
-    /// Applies `writes`, unless the task with the id `sequencer` has lost the keyspace to another node or to an admin
-    /// tool. The writes may still take effect after an error, so they must be harmless at any later time before such a
-    /// takeover.
+    /// Applies `writes`, unless the write sequencer with the id `sequencer` has lost the keyspace to another node or to
+    /// an admin tool. If this returns an error, the writes may still take effect later, at any time until such a
+    /// takeover. The caller must make sure that this would be harmless.
     pub async fn write_fenced(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Error> {
         match self.storage().transact(self.fenced_program(sequencer, writes), SpacePolicy::OutsideReserve).await {
             Ok(result) if result.conditions_held => Ok(()),

@@ -131,8 +131,8 @@ impl LogTail {
         Some(KeyValue { key: Bytes::copy_from_slice(key), ..kv.clone() })
     }
 
-    /// Caches the contents that a key had at `revision`. Does nothing unless the tail ends there, since the key may
-    /// have changed later.
+    /// Caches the contents that a key had at `revision`. Does nothing unless `revision` is the newest revision in the
+    /// cached log, since the key may have changed in a later one.
     pub fn cache_key(&mut self, kv: &KeyValue, revision: i64, size: TailLimits) {
         if revision == self.end {
             self.cache.insert(kv, size.cache_bytes);

@@ -22,10 +22,11 @@ const CACHED_OVERLAYS_MAX: usize = 2;
 /// Contents that override the stored rows, by key. `None` means that the key does not exist.
 pub(crate) type Changes = BTreeMap<Bytes, Option<KeyValue>>;
 
-/// The corrections that bring the stored rows of a key range to their state at `revision`.
+/// The corrections that bring the stored rows of a key range to their state at `revision`. They are computed by
+/// replaying the keyspace's log for the revisions `after + 1..=until`.
 ///
-/// Invariant: every key in `range` with an event in `after + 1..=until` is in `changes`, with its contents at
-/// `revision`. An overlay can therefore also serve a page that needs fewer keys or fewer revisions.
+/// Invariant: every key in `range` with an event in those revisions is in `changes`, with its contents at `revision`.
+/// An overlay can therefore also serve a page that needs only some of these keys or revisions.
 pub(crate) struct Overlay {
     keyspace_generation: u64,
     revision: i64,
@@ -107,8 +108,8 @@ impl Overlay {
 pub(crate) struct OverlayCache(VecDeque<Overlay>);
 
 impl OverlayCache {
-    /// Removes and returns a cached overlay for `revision` that covers the start of `window` and the events after
-    /// `after`.
+    /// Removes and returns a cached overlay (the corrections that bring stored rows to their state at `revision`). The
+    /// overlay must contain the first key of `window`, and cover the log events after the revision `after`.
     pub fn take(&mut self, head: &Head, revision: i64, window: &KeyRange, after: i64) -> Option<Overlay> {
         let fits = |overlay: &Overlay| {
             (overlay.keyspace_generation, overlay.revision) == (head.generation, revision)

@@ -47,7 +47,7 @@ pub(crate) struct SharedResources {
     /// Limits the memory of the pages that range reads have fetched, but not yet brought up to date with the log. One
     /// permit is one byte.
     page_bytes: Arc<Semaphore>,
-    /// The cached value of the row [`rows::default_owner_key`], which never changes once written.
+    /// The cached value of the row [`rows::default_keyspace_owner_key`], which never changes once written.
     default_keyspace_owner: OnceLock<Bytes>,
     /// A single permit, held while this node runs the repair after a [restore](super::restore).
     restore_repair_permit: Arc<Semaphore>,

@@ -20,9 +20,11 @@ use crate::{
 #[derive(Clone)]
 pub(super) struct StoredPage {
     pub page: Page,
-    /// The generation of the keyspace before the rows were read.
+    /// The keyspace's generation before the rows were read. The generation changes when an admin tool replaces the
+    /// keyspace's contents.
     pub generation: u64,
-    /// An applied revision. The rows reflect at least all events up to it.
+    /// A revision up to which the keyspace's log had been applied to the per-key rows. The page reflects all events up
+    /// to this revision, and possibly later ones.
     pub applied: i64,
 }
 

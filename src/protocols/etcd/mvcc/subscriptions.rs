@@ -1,7 +1,8 @@
-//! Wakes only the watchers that a revision affects, so that idle watchers add no cost to a write.
+//! Wakes only the watchers that a revision affects, so that idle watchers add no cost to a write. A watcher that has
+//! processed all events *parks* its subscription, and sleeps until an event in its key range wakes it.
 //!
-//! Invariant: a parked subscription has had no event since it was parked, up to the head that its node has cached
-//! (test `a_revision_wakes_its_own_watchers_and_a_gap_wakes_all`).
+//! Invariant: a parked subscription has had no event since it was parked, up to the latest revision that its node knows
+//! of (test `a_revision_wakes_its_own_watchers_and_a_gap_wakes_all`).
 
 use std::{
     collections::BTreeMap,

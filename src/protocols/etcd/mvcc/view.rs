@@ -49,7 +49,8 @@ pub(crate) struct View<'a> {
     sequencer: Option<&'a dyn ProgressObserver>,
     /// The maximum time to wait for the memory for a page.
     memory_timeout: Duration,
-    /// Rows that were read before `head` was set, so that one read of the keyspace's metadata row validates them all.
+    /// Rows that were fetched before `head`, the keyspace's metadata row, was read. Fetching them first lets a single
+    /// read of that row validate them all.
     prefetched: Mutex<Vec<Prefetched>>,
 }
 
@@ -69,8 +70,8 @@ impl<'a> View<'a> {
         View { cache, head: OnceLock::new(), sequencer: None, memory_timeout, prefetched: Mutex::default() }
     }
 
-    /// Returns a write sequencer's view at `head`. Its results are valid only once the head is confirmed to be
-    /// unchanged.
+    /// Returns a view for the keyspace's write sequencer, as of `head` (the keyspace's metadata row). What is read
+    /// through it is valid only once the sequencer has confirmed that the stored head still equals `head`.
     pub fn for_sequencer(cache: &'a KeyspaceCache, head: Head, observer: &'a dyn ProgressObserver) -> View<'a> {
         View {
             cache,
@@ -101,8 +102,9 @@ impl<'a> View<'a> {
 
     /// Returns the contents of `key` at the view's revision.
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Error> {
-        // Try the key cache first. Check that it has the key before fetching the keyspace's head (metadata) row: a
-        // cache miss must fetch the head after the key's row, so it would otherwise be fetched twice.
+        // Try the key cache first. A lookup needs the keyspace's head (metadata) row, but fetch that only if the cache
+        // has the key. A key that is not cached must be read from storage before the head is, so fetching the head here
+        // would mean fetching it twice.
         if self.cache.has_cached_key(key)
             && let Some(kv) = self.cache.cached_key(key, self.head().await?)
         {
@@ -123,7 +125,8 @@ impl<'a> View<'a> {
     }
 
     /// Prefetches the rows for a later call of [`Self::page`] with the same arguments. Returns their size and the start
-    /// of the next page, or `None` if the view already holds a page and would have to wait for the memory for another.
+    /// of the next page. Returns `None` if the view already holds a prefetched page, and memory for a further page is
+    /// not immediately available.
     pub(super) async fn prefetch(
         &self,
         range: &KeyRange,

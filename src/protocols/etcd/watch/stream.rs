@@ -204,7 +204,8 @@ impl<'a> WatchStream<'a> {
         // Drop the keys, because they are slices that would keep the connection's buffer alive.
         (request.key, request.range_end) = Default::default();
         request.filters = [PUT, DELETE].into_iter().filter(|kind| request.filters.contains(kind)).collect();
-        // Revision 1 has no events, so a watcher starts at revision 2 at the earliest.
+        // Subscribe to the key range. The watcher's first revision is raised to at least 2 below, because revision 1 is
+        // the empty keyspace and has no events.
         let subscription = self.listener.subscribe(range, id);
         self.watchers
             .insert(id, Watcher { id, request, subscription, next_revision: next.max(2), is_idle: true, _permit });
@@ -279,8 +280,8 @@ impl<'a> WatchStream<'a> {
                     if !(first..=last).contains(&watcher.next_revision) {
                         continue;
                     }
-                    // A large commit stores its events in any number of separate part rows, so reserve memory before
-                    // reading them. The size of the log rows themselves is bounded.
+                    // A large commit stores its events in separate part rows, whose number has no limit, so reserve
+                    // memory before reading them. Ordinary log rows need no reservation, because their size is bounded.
                     let staged = watcher.staged_bytes(cache, &batches);
                     let granted = (staged > 0).then(|| cache.shared.reserve_memory(Pool::Events, staged));
                     if matches!(granted, Some(None)) {

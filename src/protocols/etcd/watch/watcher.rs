@@ -52,7 +52,7 @@ pub(crate) struct ResponseBuilder {
 
 /// The error for a log row whose events could not be delivered to a watcher.
 pub(crate) struct DeliveryError {
-    /// The first revision after the undeliverable row.
+    /// The first revision after those in the log row whose events could not be delivered.
     pub resume_at: i64,
     pub error: Error,
 }

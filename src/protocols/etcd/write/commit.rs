@@ -41,7 +41,8 @@ pub(super) struct Committer<'a> {
     head: Head,
     /// The encoded value of the head (metadata) row, or `None` if the row does not exist yet.
     head_row: Option<Bytes>,
-    /// The time up to which [`Head::next_compaction_age_ms`] has been accumulated.
+    /// Roughly when the last commit began. The next commit adds the time since then to
+    /// [`Head::next_compaction_age_ms`].
     committed_at: Instant,
     retention: Duration,
     progress: Arc<ApplyProgress>,
@@ -108,9 +109,10 @@ impl<'a> Committer<'a> {
         }
     }
 
-    /// Discards evaluated changes that will not be committed. If some of their events were already written to [part
-    /// rows](crate::format::rows::LogRow::parts), an empty commit advances the commit count. The keys of part rows
-    /// include that count, so the next attempt does not reuse them.
+    /// Discards evaluated changes that will not be committed. `has_staged_part_rows` says that some of their events were already
+    /// written to [part rows](crate::format::rows::LogRow::parts), the overflow rows of a large commit. The keys of
+    /// those rows include the keyspace's commit count, so this method then raises the count with an empty commit, which
+    /// keeps the next attempt from reusing the keys.
     pub async fn abandon_draft(&mut self, has_parts: bool) -> Result<(), Error> {
         if !has_parts {
             return self.confirm_head().await;
@@ -187,8 +189,9 @@ impl<'a> Committer<'a> {
         let batch = row.map(|row| LogBatch::decode(row).expect("a log row that this node encoded is valid"));
         self.cache.update(Some(&self.head), &next, Vec::from_iter(batch.clone()));
         self.progress.record_commit(&next, batch.as_deref());
-        // Advance `committed_at` only by the whole milliseconds that were added to the compaction age. Setting it to
-        // the current time would drop a fraction with every commit.
+        // The time since `committed_at` was added to the head row's `next_compaction_age_ms` in whole milliseconds, so
+        // advance `committed_at` by exactly that much. Setting it to the current time would lose a fraction of a
+        // millisecond with every commit.
         self.committed_at = self.committed_at + Duration::from_millis(elapsed.as_millis() as u64);
         self.head = next;
         self.head_row = Some(next_row);

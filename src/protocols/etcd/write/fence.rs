@@ -55,7 +55,8 @@ impl PendingWrites {
     }
 }
 
-/// Writes the applier's rows under a fencing token, which invalidates earlier transactions that may still be in flight.
+/// Writes the rows that the log applier produces. Each write is conditional on a fencing token, so replacing the token
+/// invalidates earlier transactions that may still be in flight.
 pub(super) struct FencedWriter<'a> {
     cache: &'a KeyspaceCache,
     /// The id of the write sequencer that this log applier belongs to.
@@ -91,8 +92,8 @@ impl<'a> FencedWriter<'a> {
             }
             Ok(())
         };
-        // Wait for all concurrent transactions even after an error. If any of them has an unknown outcome, the fencing
-        // token must be replaced.
+        // Wait for all concurrent transactions, even after one has failed. If any of them has an unknown outcome, the
+        // fencing token on which they are conditional must be replaced.
         let failures = Vec::from_iter(
             join_all(fences.map(run_transactions)).await.into_iter().filter_map(Result::<(), Error>::err),
         );
@@ -102,7 +103,8 @@ impl<'a> FencedWriter<'a> {
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
-    /// Returns the current token, first writing a new one to all fence rows if necessary.
+    /// Returns the current fencing token. If there is none, first generates one and writes it to all fence rows, which
+    /// each of this writer's transactions checks.
     async fn token(&mut self) -> Result<u64, Error> {
         if let Some(token) = self.token {
             return Ok(token);
@@ -111,8 +113,9 @@ impl<'a> FencedWriter<'a> {
         let rows = &self.cache.rows;
         let writes =
             rows.fence_rows().chain([rows.legacy_fence()]).map(|fence| (fence, Edit::Put(number_value(token))));
-        // It is safe if this write fails and takes effect later. Its token has never been used, so it authorizes no old
-        // transaction. It only invalidates the token in use at that time, which is then replaced.
+        // This write sets a new fencing token, and it is safe if it reports a failure but takes effect later. The new
+        // token has never been used, so it authorizes no old transaction. A late write only invalidates the token in
+        // use at that time, and the applier then replaces that token.
         let result = self
             .cache
             .storage()
@@ -153,8 +156,9 @@ impl<'a> FencedWriter<'a> {
         space: SpacePolicy,
     ) -> Result<(), Error> {
         let mut program = self.cache.fenced_program(self.sequencer_id, rows);
-        // Replace the default condition, which tests one row for the whole keyspace, with a test of the fencing token
-        // in the row `fence`. Each concurrent transaction has its own such row, so they do not contend for a lock.
+        // By default, `fenced_program` checks a single row of the keyspace to fence off a deposed writer. Check for the
+        // fencing token in the row `fence` instead. Each concurrent transaction has its own such row, so they do not
+        // contend for a lock.
         program.conditions = vec![(fence.clone(), Test::Value(number_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");
         let result = self.cache.storage().transact(program, space).await?;

@@ -69,8 +69,8 @@ pub(crate) async fn follow(writer: Arc<Writer>) {
             }
             _ => false,
         };
-        // A node that could not read the keyspace's head (metadata) row keeps rejecting requests until such a read
-        // succeeds, so force one.
+        // Force a read of the keyspace's head (metadata) row if such reads have been failing. This node rejects
+        // requests until one of them succeeds.
         let must_sync = !is_current || cache.unreachable_for() > FOLLOW_TIMEOUT;
         if must_sync && cache.sync_head().await.is_err() || has_failed {
             host.sleep(RETRY_DELAY).await;

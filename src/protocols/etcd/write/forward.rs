@@ -69,8 +69,8 @@ pub(crate) async fn send(
     timeout: Duration,
 ) -> Result<Reply, Error> {
     let cache = &writer.cache;
-    // Send a retry with little time left on its own. A batch uses the shortest timeout of its writes, so the retry
-    // would shorten the timeout of all others.
+    // Do not batch a retry that has already used up part of its timeout. A batch uses the shortest timeout of its
+    // writes, so the retry would shorten the timeout of all the others.
     let Some(write) = encode_if_batchable(command).filter(|_| timeout > cache.limits().request_timeout * 9 / 10) else {
         return Box::pin(call(cache, node, command.clone(), timeout)).await;
     };

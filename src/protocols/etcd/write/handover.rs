@@ -36,8 +36,9 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between two handover attempts of a stopping node.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Asks the write sequencer of `head` to resign, and returns the remaining time of each lease. The map is empty in a
-/// failover. `head` must have been read after `began`.
+/// Asks the write sequencer named in `head` (the keyspace's metadata row) to resign, and returns the remaining time of
+/// each lease. The map is empty if that sequencer could not hand over its leases, as in a failover. `head` must have
+/// been read after the time `began`.
 pub(super) async fn ask_sequencer_to_resign(
     writer: &Writer,
     head: &Head,
@@ -82,7 +83,7 @@ pub(super) fn resign(writer: &Writer, sequencer_id: u64) -> Reply {
 }
 
 /// Replies to a [`Command::Resign`] that the sequencer (the task that orders a keyspace's writes) has not handled
-/// within [`ROUND_TIMEOUT`]. Fails with [`Cause::Busy`] if the sequencer is still making progress, and otherwise makes
+/// within [`FINISH_BATCH_TIMEOUT`]. Fails with [`Cause::Busy`] if the sequencer is still making progress, and otherwise makes
 /// it resign.
 pub(super) fn resign_if_stalled(writer: &Writer, sequencer_id: u64) -> Result<Reply, Error> {
     let host = writer.host();

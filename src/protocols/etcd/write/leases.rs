@@ -66,7 +66,8 @@ enum CheckpointState {
 pub(super) struct LeaseClock {
     /// The clock's id, see [`crate::format::rows::Head::lease_clock`].
     pub id: u64,
-    /// The clock's reading at `since`, in milliseconds. Each outage moves `since` forward by the lost time.
+    /// The clock's reading at the instant `since`, in milliseconds. The clock does not advance during an outage, so
+    /// each outage moves `since` forward by its duration.
     pub time: u64,
     pub since: Instant,
 }
@@ -79,7 +80,8 @@ pub(super) enum TimerRestart {
     /// The keep-alive must wait, because the write sequencer's pending commit may grant, revoke or checkpoint the
     /// lease.
     CommitPending,
-    /// The checkpoint in the given lease row must be cleared first.
+    /// The keep-alive must wait until the lease's checkpoint (its persisted expiry time) has been removed from the
+    /// given lease row.
     HasCheckpoint(LeaseRow),
 }
 
@@ -241,7 +243,8 @@ impl Leases {
             };
             lease.deadline = lease.deadline + lost;
             if let Some(remaining_min) = remaining_min {
-                // Cap the remaining time at the TTL, because the lease may have been renewed during the outage.
+                // A lease that was renewed during the outage could now have more than its TTL left, so cap the
+                // remaining time at the TTL.
                 lease.deadline =
                     lease.deadline.clamp(now + remaining_min.min(seconds(lease.ttl)), now + seconds(lease.ttl));
             }
@@ -255,12 +258,14 @@ impl Leases {
         self.clock.map(|clock| clock.millis_at(now.min(self.last_available + OUTAGE_THRESHOLD)))
     }
 
-    /// Returns whether any lease has a checkpoint, in which case a successor needs an up-to-date lease clock.
+    /// Returns whether any lease has a checkpoint (its persisted expiry time). If so, the keyspace's persisted lease
+    /// clock must be kept up to date, because the next write sequencer measures checkpoints against it.
     pub fn has_checkpoints(&self) -> bool {
         self.checkpointed_lease_count > 0
     }
 
-    /// Returns the next lease to expire, if it has a checkpoint that a keep-alive would have to clear.
+    /// Returns the id of the lease that expires next, but only if its remaining TTL has been persisted as a checkpoint.
+    /// A keep-alive for such a lease needs a write, to clear the checkpoint.
     pub fn next_to_expire_if_checkpointed(&self) -> Option<i64> {
         self.ids().next().filter(|id| matches!(self.by_id[id].checkpoint_state, CheckpointState::Written(_)))
     }
@@ -269,7 +274,7 @@ impl Leases {
         self.by_checkpoint_time.first().is_some_and(|(due, _)| *due <= now)
     }
 
-    /// Creates up to `count_max` checkpoints that are due, marks their leases as [changing](Self::changing), and
+    /// Creates up to `count_max` checkpoints that are due, marks their leases as [changing](Self::ids_awaiting_commit), and
     /// returns the rows to write. `rollbacks` returns [`LeaseCheckpoint::rollbacks`] for a lease id.
     pub fn take_checkpoints(
         &mut self,
@@ -306,7 +311,7 @@ impl Leases {
         }
     }
 
-    /// Returns the earliest lease deadline. Returns `None` during an outage, because [`Self::record_available`] will
+    /// Returns the earliest lease deadline. Returns `None` during an outage, because [`Self::record_cluster_available`] will
     /// then extend all deadlines.
     pub fn next_expiry(&self, now: Instant) -> Option<Instant> {
         self.by_deadline
@@ -315,7 +320,7 @@ impl Leases {
             .filter(|_| now.since(self.last_available) <= OUTAGE_THRESHOLD)
     }
 
-    /// Returns up to `count_max` expired leases, oldest first, and marks them as [changing](Self::changing).
+    /// Returns up to `count_max` expired leases, oldest first, and marks them as [changing](Self::ids_awaiting_commit).
     pub fn take_expired(&mut self, now: Instant, count_max: usize) -> Vec<i64> {
         if self.next_expiry(now).is_none() {
             return Vec::new();

@@ -75,9 +75,10 @@ pub(super) async fn load_leases(
         let id = row.id;
         row.checkpoint.take_if(|stored| stored.clock != head.lease_clock);
         if row.checkpoint.is_some() {
-            // Fail if the shard's number of rollbacks is unknown, rather than ignore the checkpoint. A keep-alive would
-            // not remove an ignored checkpoint from the lease's row, so after the next failover it could count as valid
-            // and expire the lease early.
+            // A checkpoint (a lease's persisted expiry time) is valid only if its shard has not been rolled back since
+            // it was written. If the shard's number of rollbacks is unknown, fail rather than ignore the checkpoint. A
+            // keep-alive would not remove an ignored checkpoint from the lease's row, so after the next failover it
+            // could count as valid and expire the lease early.
             let rollbacks = rollback_count(cache, id)
                 .ok_or_else(|| Error::unavailable("the route to a lease's shard is not known yet"))?;
             row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
@@ -159,8 +160,8 @@ pub(super) async fn watch_for_outages(writer: &Writer, sequencer: u64) -> Infall
 async fn can_ack_keep_alive(writer: &Writer, sequencer: u64) -> bool {
     let cache = &writer.cache;
     let blocked = writer.state().leases.next_to_expire_if_checkpointed();
-    // If the next lease to expire has a checkpoint, its keep-alive must write the lease row, which may be in a
-    // different shard than the head (the keyspace's metadata row).
+    // A keep-alive for a lease with a checkpoint (a persisted remaining TTL) must write the lease's row. That row may
+    // be in a different shard than the keyspace's head (metadata) row, so check that it is reachable too.
     let read_row = async {
         let Some(id) = blocked else { return true };
         cache.storage().get(cache.rows.lease(id)).await.is_ok()

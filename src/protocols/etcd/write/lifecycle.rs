@@ -58,10 +58,11 @@ pub(super) enum LeaseRenewalResult {
     /// The keep-alive must wait, because the leases are not loaded yet or the write sequencer's pending commit may
     /// grant or revoke this lease.
     MustWait,
-    /// The checkpoint in the given lease row must be cleared first.
+    /// The given lease row has a checkpoint (a stored expiry time), which must be removed before the keep-alive is
+    /// acknowledged.
     HasCheckpoint(LeaseRow),
-    /// The keep-alive may be acknowledged if the head (the keyspace's metadata row) still has the id `sequencer`. `ttl`
-    /// is zero if the lease does not exist.
+    /// The lease's timer was reset. The keep-alive may be acknowledged once the keyspace's head (metadata) row confirms
+    /// that the write sequencer with the id `sequencer` is still in charge. `ttl` is zero if the lease does not exist.
     Renewed {
         sequencer: u64,
         ttl: i64,

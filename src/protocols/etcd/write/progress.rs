@@ -50,14 +50,14 @@ impl ProgressState {
     }
 
     fn next_trim_revision(&self) -> Option<i64> {
-        // Trim only up to the applied revision that has been committed, not the newer one in memory. Other nodes, and a
-        // successor after a failover, replay the log from the committed one.
+        // Trim the log only up to the applied revision in the committed head (metadata) row, not the newer one in
+        // memory. Other nodes, and a new sequencer after a failover, replay the log from the committed revision.
         Some(self.head.compacted.min(self.head.applied)).filter(|bound| *bound > self.log_trimmed_to_revision)
     }
 }
 
-/// Identifies failed commit attempts: those based on a head (the keyspace's metadata row) with this `revision` and a
-/// commit count below `commits`.
+/// Identifies the failed commit attempts of a keyspace. Each attempt is based on a head (the keyspace's metadata row).
+/// An attempt has failed if its head has this `revision` and a commit count below `commits`.
 #[derive(Clone, Copy)]
 pub(super) struct AbandonedAttempts {
     pub head_revision: i64,
@@ -95,7 +95,8 @@ impl ApplyProgress {
             }
         }
         if done < head.revision {
-            // The size of the remaining log is unknown, so make writes wait until it has been applied.
+            // The rest of the unapplied log was not read, so its size is unknown. Count it as a full backlog, which
+            // makes writes wait until it has been applied.
             progress.lock().add(head.revision, progress.backlog_bytes_max);
         }
         progress
@@ -153,9 +154,9 @@ impl ApplyProgress {
         self.committed.notify_one();
     }
 
-    /// Schedules the removal of the [part rows](crate::format::rows::LogRow::parts) that earlier commit attempts wrote
-    /// at the revision of `head`. Those attempts have failed, because `head` was committed after them and still has the
-    /// same revision.
+    /// Schedules the removal of the [part rows](crate::format::rows::LogRow::parts) in which failed commit attempts
+    /// staged their events. `head` is the keyspace's metadata row, as committed after those attempts. It still has the
+    /// revision at which they wrote their rows, which proves that none of them succeeded.
     pub fn abandon_failed_commit_parts(&self, head: &Head) {
         self.lock().abandoned.push(AbandonedAttempts { head_revision: head.revision, commit_count_bound: head.commits });
         self.has_rows_to_trim.notify_one();

@@ -62,7 +62,8 @@ impl<'a> Proposal<'a> {
         // Ignore prefetch errors: a job that needs an unreadable key will fail on its own.
         let _ = self.draft.prefetch(keys).await;
         for job in batch {
-            // A read at an explicit revision sees only committed data, so it must be the first job of its commit.
+            // A read at an explicit revision sees only committed data, and would miss the uncommitted changes of
+            // earlier jobs in the same commit. It must therefore be the first job of its commit.
             let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.has_explicit_revision());
             if self.draft.is_full() || must_be_first && (!results.is_empty() || self.draft.has_revisions()) {
                 break;

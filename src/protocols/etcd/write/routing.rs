@@ -20,7 +20,7 @@ use crate::{
 /// The initial delay before a command is retried. It doubles up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(160);
-/// How long [`Command::Follow`] waits for a new revision.
+/// How long [`Command::PollForRevisionAfter`] waits for a new revision.
 pub(super) const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum number of attempts that an idempotent command gets. One attempt may take at most the request timeout
 /// divided by this number.
@@ -35,8 +35,8 @@ pub(super) struct SequencerLocator {
     failures: usize,
     /// The id of the write sequencer for which the last attempt failed, if any.
     failed_sequencer: Option<u64>,
-    /// Whether the leader of the shard with the keyspace's head (metadata) row declined to take over, so that the next
-    /// attempt goes to the known write sequencer.
+    /// Whether the next attempt skips the leader of the shard that holds the keyspace's head (metadata) row, and goes
+    /// to the last known write sequencer instead. Set after that leader has declined to take over as the sequencer.
     has_leader_declined_takeover: bool,
 }
 

@@ -216,7 +216,8 @@ impl<'a> Sequencer<'a> {
         };
         jobs.is_commit_sent = false;
         if is_full && adds_rows && is_no_space(&outcome) {
-            // On a full disk, a deletion runs alone in its batch, so no other job is rejected here.
+            // Reject the whole batch for lack of space. This fails no unrelated job, because on a full disk the only
+            // batch that adds rows consists of a single deletion.
             jobs.batch.drain(..).for_each(|job| job.respond(Err(Cause::NoSpace.into())));
             return self.committer.abandon_draft(has_parts).await;
         }
@@ -254,7 +255,8 @@ impl<'a> Sequencer<'a> {
         Ok(())
     }
 
-    /// Charges the log row of a deletion to the reserve of a full disk. Returns false if the row does not fit.
+    /// Counts `row`, the log row of a deletion, against this keyspace's share of the disk reserve, the space that
+    /// remains usable on a full disk. Returns false if the row does not fit.
     fn charge_disk_reserve(&self, row: &LogRow) -> bool {
         let shared = &self.writer.cache.shared;
         let bytes_max = shared.keyspace_share(shared.limits.disk_reserve_bytes);

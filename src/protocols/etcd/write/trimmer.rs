@@ -87,7 +87,8 @@ impl<'a> Trimmer<'a> {
         loop {
             match self.cache.read_log(bound - 1, head).await {
                 Ok(batches) => return batches[0].row.after,
-                // An imported keyspace has no log row for this revision.
+                // There is no log row for this revision if the keyspace was imported, because an import copies no
+                // history.
                 Err(error) if error.is(Cause::Compacted) => return bound - 1,
                 Err(error) => self.back_off(error).await,
             }

@@ -92,7 +92,8 @@ fn step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
 fn field_bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, ApiError> {
     let Some(base64) = base64 else { return Ok(text.map(Bytes::from)) };
     let exact = BASE64_STANDARD.decode(base64).map_err(|error| bad_request(format!("{name}-base64: {error}")))?;
-    // Accept both forms if they agree, because responses contain both and a client may send them back.
+    // Accept a field that is given both as text and in base64 if the two agree. Responses contain both forms, and a
+    // client may send them back unchanged.
     if text.is_some_and(|text| text != String::from_utf8_lossy(&exact)) {
         return Err(bad_request(format!("{name} and {name}-base64 differ")));
     }

@@ -151,7 +151,8 @@ impl CommandBatch {
         }
         let unchanged = plan.commands_unchanged_in(&self.read_unlocked_keys(&keys).await?.key_states);
         probe!(Transactions, unchanged < plan.command_count(), "a key of a pipeline changes between its two reads");
-        // If the first command reads only one key, its result is valid by itself even if that key has changed since.
+        // A read of a single key is atomic by itself. So if the first command reads only one key, accept its result
+        // even if the second read found that key changed.
         Ok(if commands[0].per_key.0.len() == 1 { unchanged.max(1) } else { unchanged })
     }
 

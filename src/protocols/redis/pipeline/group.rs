@@ -129,8 +129,8 @@ impl CommandGroup {
                 let is_supported = supported == RepeatedWriteSupport::AllTransactions || are_all_plain;
                 !longer.has_repeated_writes || is_supported && !has_multi_key_write
             } else {
-                // A multi-shard transaction applies only one change per key, so watchers would miss the first of two
-                // values.
+                // End the group before a key is given a second value. A multi-shard transaction applies only one change
+                // per key, so watchers would miss the first value.
                 !has_second_value
             };
             if !can_run || bytes > GROUP_BYTES_MAX.get() {

@@ -1,8 +1,9 @@
-//! Decides which consistent snapshot gets a store's next write pause, and a slot for its view.
+//! Decides which consistent snapshot may next pause a store's writes, and keep a view of the store's data.
 //!
-//! Each pause is followed by a cooldown, and scans may request a shared snapshot after every cooldown. Another snapshot
-//! would starve if it competed with them, and would delay them by a whole cooldown if it went first. It therefore
-//! becomes a copy of the next shared snapshot instead.
+//! Each write pause is followed by a cooldown, and scans may request a snapshot, which they all share, after every
+//! cooldown. A snapshot for any other purpose would starve if it competed with the scans, and would delay them by a
+//! whole cooldown if it went first. So it gets no pause of its own, and becomes a copy of the next shared snapshot
+//! instead.
 
 use std::time::Duration;
 
@@ -53,8 +54,9 @@ impl ConsistentSnapshots {
             return self.check_view_limit(purpose, cx).or(Some(ConsistentSnapshotReply::MustUseSharedSnapshot));
         }
         match purpose {
-            // Reserve the next pause even if this store pauses now: another store may reject the attempt, and the retry
-            // needs all stores to be past their cooldown.
+            // Reserve this store's next write pause for the administrator, even if the current request is granted.
+            // Another store may reject the snapshot, and the retry succeeds only if no store has paused for someone
+            // else in the meantime and is still in the cooldown that follows a pause.
             SnapshotPurpose::Admin => self.admin_reservation = Some((id, cx.now + ADMIN_RESERVATION_TIMEOUT)),
             SnapshotPurpose::User if self.admin_reservation.is_some_and(|(_, until)| cx.now < until) => {
                 return Some(ConsistentSnapshotReply::RetryLater(format!(
@@ -70,7 +72,7 @@ impl ConsistentSnapshots {
         self.check_view_limit(purpose, cx)
     }
 
-    /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceShared`]: reserves the next write pause for a shared
+    /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceSharedSnapshot`]: reserves the next write pause for a shared
     /// snapshot, and returns how long the coordinator should wait for it.
     pub fn reserve_pause_for_shared_snapshot(&mut self, cx: &mut Context) -> ConsistentSnapshotReply {
         self.shared_snapshots_only_until = self.next_pause_allowed_at.max(cx.now) + SHARED_SNAPSHOT_RESERVATION_TIMEOUT;

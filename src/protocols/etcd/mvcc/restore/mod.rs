@@ -140,7 +140,8 @@ impl RepairFence<'_> {
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
             otherwise: Vec::new(),
         };
-        // Use the disk reserve: only a compaction can free a full disk, and compactions have to wait for the repair.
+        // Allow this write to use the reserved space of a full disk. Only a compaction can free space, and compactions
+        // have to wait until this keyspace repair has finished.
         let result = self.storage.transact(program, SpacePolicy::MayUseReserve).await?;
         if result.conditions_held { Ok(()) } else { Err(Error::unavailable("another node has taken over the repair")) }
     }

@@ -71,16 +71,17 @@ impl<'a> Repair<'a> {
         self.replay_after(trimmed).await?;
         self.attach_keys().await?;
         let head = Head { revision: head.revision.max(self.highest_seen_revision), ..head };
-        // Do not raise the revision of a keyspace that was never written. It would then count as used, and its user
-        // would lose access to the default keyspace if `ctl etcd give` has assigned that.
+        // Do not raise the revision of a keyspace that was never written, because it would then count as used. If `ctl
+        // etcd give` has assigned the default keyspace to this keyspace's user, that user would lose access to the
+        // default keyspace.
         if head.is_unused() {
             return Ok(());
         }
         let (raised, _) = head.with_bumped_revision(0);
         let revision = raised.revision;
         let raised = Head { applied: revision, generation: restore, ..raised };
-        // Write an empty log row, which a watch that starts at the new revision needs. The row leaves a gap in the log
-        // before it, which keeps a later repair from replaying the old events.
+        // Write an empty log row for the new revision, because a watch that starts at that revision needs one. The row
+        // is not contiguous with the older log rows, and this gap keeps a later repair from replaying their events.
         let row = LogRow { after: revision - 1, last: revision, ..LogRow::default() };
         let writes = vec![
             (self.rows.log(revision), Edit::Put(row.encode_to_vec().into())),
@@ -103,9 +104,10 @@ impl<'a> Repair<'a> {
         while let Some(page) = self.next_page(&mut rest).await? {
             for row in page.into_iter().filter_map(|(_, row)| LogRow::decode(row).ok()) {
                 if row.after > end {
-                    // Decide whether the log row that is missing before this one was removed by a compaction. It was if
-                    // its revision is compacted. It also was if it belongs in the same shard as this row, because that
-                    // shard must once have had it.
+                    // There is a gap in the log before this row. A compaction caused the gap if the missing revision is
+                    // at or below the compacted revision. It also did if the missing row would be in the same shard as
+                    // this row: that shard received the earlier row before this one, so only a compaction can have
+                    // removed it.
                     let neighbours = [row.after, row.last].map(|revision| (self.rows.log(revision), Edit::Remove));
                     if row.after <= head.compacted || storage.group_by_shard(&neighbours).len() == 1 {
                         trimmed = row.after;
