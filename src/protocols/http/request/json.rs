@@ -65,6 +65,8 @@ pub fn describe_error(body: &[u8], error: &serde_json::Error) -> String {
         let letter = String::from_utf8_lossy(&after[..after.len().min(4)]).chars().take(1).collect::<String>();
         return lookalike_hint(&letter).map_or(message.clone(), |cause| format!("{message}: {cause}"));
     }
+    // serde rejects an array or an object before it reads the bracket, so the last byte read may be the field's colon.
+    let before = if after.starts_with(b":") { &line[..=before.len()] } else { before };
     let (Some(field), Some(mismatch)) = (last_field(before), TypeMismatch::detect(error, after)) else {
         return message;
     };
@@ -177,6 +179,7 @@ mod tests {
         for (body, part) in [
             (r#"{"then":[{"op":"set","key":"k","value":"v","ttl":30}]}"#, r#"as in "ttl":"30s""#),
             ("{\"then\": [\n{\"op\": \"set\", \"value\": 1.5}]}", "value: invalid type"),
+            (r#"{"then":[{"op":"set","key":"k","value":[1]}]}"#, "value: invalid type"),
             (r#"{"if":[{"key":"k","version":7}]}"#, "version: invalid type: integer `7`"),
             (r#"{"if":[{"key":"k","version":7}]}"#, "as a string, in quotes"),
             (r#"{"then":[{"op":"add","key":"k","by":"1"}]}"#, "without quotes"),
