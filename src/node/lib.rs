@@ -34,6 +34,9 @@
 //! effect. The router then retries only a write that has an id, such as an `Idempotency-Key`. Otherwise it returns an
 //! `error::Error` with an unknown outcome.
 //!
+//! The futures that several protocols await, such as those of the router and of transactions, are boxed. An `async fn` is
+//! compiled again in each crate that awaits it, together with all that it awaits.
+//!
 //! Invariants:
 //! - the new incarnation (start count) is durable before the node sends the first byte (by construction);
 //! - a message from another node reaches the store, Prophet or a pending call only through [`inbound::fencing`] (test
@@ -68,7 +71,7 @@ pub mod txn;
 pub mod watch;
 
 #[doc(hidden)]
-pub use corruption::take_back::{TakeBackError, RestoredQuarantinedFiles, restore_quarantined_files};
+pub use corruption::take_back::{RestoredQuarantinedFiles, TakeBackError, restore_quarantined_files};
 #[doc(hidden)]
 pub use data::data_dir::data_dir_warning;
 pub use data::data_dir::{check_data_dir, is_own_file};

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use matrixkv_base::{
     planted,
     probe::probe,
@@ -175,16 +175,18 @@ fn covered_range(range: KeyRange, order: Order, next: Option<Bytes>) -> (KeyRang
 
 impl Gateway {
     /// Reads the `selection` from the ascending `ranges` atomically, as of one moment during this call.
-    pub(super) async fn read_ranges_atomically(
-        &self,
+    pub(super) fn read_ranges_atomically<'a>(
+        &'a self,
         mut ranges: Vec<KeyRange>,
-        selection: ScanSelection<'_>,
-    ) -> Result<ScanPage, Error> {
-        ranges.retain(|range| range.contains(&range.start));
-        match self.read_until_unchanged(&ranges, selection).await? {
-            Some(found) => Ok(found),
-            None => Box::pin(self.read_shared_snapshot(&ranges, selection)).await,
-        }
+        selection: ScanSelection<'a>,
+    ) -> BoxFuture<'a, Result<ScanPage, Error>> {
+        Box::pin(async move {
+            ranges.retain(|range| range.contains(&range.start));
+            match self.read_until_unchanged(&ranges, selection).await? {
+                Some(found) => Ok(found),
+                None => Box::pin(self.read_shared_snapshot(&ranges, selection)).await,
+            }
+        })
     }
 
     /// Reads a page from each shard and then checks all pages for changes, in up to [`ROUNDS_MAX`] rounds. Returns

@@ -50,7 +50,7 @@ pub use cluster::ClusterStatus;
 use confirmed::ReadConfirmations;
 pub use discovery::{BootstrapStatus, DiscoveredMembers};
 pub(crate) use discovery::{fetch_bootstrap_status, fetch_members};
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use late::LateAttempt;
 use liveness::{LastResponses, ResponseRecency};
 pub use matrixkv_base::wire::OpResult;
@@ -371,35 +371,38 @@ impl Router {
 
     /// Sends `op` with retries until `deadline`, which defaults to the request deadline. No retry starts once
     /// `retry_time` has elapsed. Returns the result together with a record of the earlier attempts.
-    async fn send_within(
+    fn send_within(
         &self,
         op: Op,
         origin: RequestOrigin,
         deadline: Option<Instant>,
         retry_time: Duration,
-    ) -> Result<(OpResult, Attempts), Error> {
-        if !op.is_read() {
-            self.require_writable()?;
-        }
-        self.require_version(op.min_version())?;
-        self.buggify_request(&op)?;
-        buggify!(Routing, "request-late");
-        if self.next_request_waker.on_request_start() {
-            self.env.yield_now().await;
-        }
-        let started_at = self.env.now();
-        let mut retry_state = RetryState::new(origin, started_at);
-        let result =
-            self.retry_loop(&op, deadline.unwrap_or(started_at + self.deadline), retry_time, &mut retry_state).await;
-        buggify!(Routing, "request-answer-late", result);
-        Self::buggify_response(&op)?;
-        self.log_if_slow(&op, &retry_state);
-        if result.is_ok() {
-            self.node_status.record_success();
-        }
-        result
-            .map(|response| (response, retry_state.attempts))
-            .map_err(|error| error.with_earlier_attempts(retry_state.attempts))
+    ) -> BoxFuture<'_, Result<(OpResult, Attempts), Error>> {
+        Box::pin(async move {
+            if !op.is_read() {
+                self.require_writable()?;
+            }
+            self.require_version(op.min_version())?;
+            self.buggify_request(&op)?;
+            buggify!(Routing, "request-late");
+            if self.next_request_waker.on_request_start() {
+                self.env.yield_now().await;
+            }
+            let started_at = self.env.now();
+            let mut retry_state = RetryState::new(origin, started_at);
+            let result = self
+                .retry_loop(&op, deadline.unwrap_or(started_at + self.deadline), retry_time, &mut retry_state)
+                .await;
+            buggify!(Routing, "request-answer-late", result);
+            Self::buggify_response(&op)?;
+            self.log_if_slow(&op, &retry_state);
+            if result.is_ok() {
+                self.node_status.record_success();
+            }
+            result
+                .map(|response| (response, retry_state.attempts))
+                .map_err(|error| error.with_earlier_attempts(retry_state.attempts))
+        })
     }
 
     async fn retry_loop(
@@ -565,8 +568,13 @@ impl Router {
         let read_timeout = self.read_timeout(remaining);
         let timeout = if op.is_read() && !retry_state.may_hedge(op) { read_timeout } else { remaining };
         let is_local = retry_state.is_local;
-        let mut request =
-            DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone(), is_local_read: is_local };
+        let mut request = DataRequest {
+            shard: route.shard.id,
+            epoch: route.shard.epoch,
+            timeout,
+            op: op.clone(),
+            is_local_read: is_local,
+        };
         matrixkv_core::shard::deduct_wait(&mut request.op, now.since(retry_state.started_at));
         let mut late_outcome = None;
         let retry_state = &*retry_state;

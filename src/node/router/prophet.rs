@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use matrixkv_base::{
     buggify::buggify,
     log, planted,
@@ -90,74 +91,82 @@ impl ProphetClient {
     ///
     /// A request with an unknown outcome is retried only if that is harmless. An administrator's command is not
     /// retried: it may have been committed, and another administrator may have overridden it since.
-    pub async fn call(&self, request: ProphetRequest) -> Result<ProphetReply, Error> {
-        buggify!(Prophet, "prophet-call-refused", return Err(prophet_unavailable(REFUSED_MESSAGE)));
-        buggify!(Prophet, "prophet-call-late");
-        let mut reason = "no Prophet member is known".to_owned();
-        let mut candidates = self.candidates();
-        if candidates.is_empty() {
-            candidates = self.discover().await?;
-        }
-        let mut attempts = 0;
-        let last_leader = self.leader.lock().expect("lock poisoned").clone();
-        while let Some(address) = candidates.first().cloned() {
-            candidates.remove(0);
-            attempts += 1;
-            if attempts > MEMBER_ATTEMPTS_MAX {
-                break;
+    pub fn call(&self, request: ProphetRequest) -> BoxFuture<'_, Result<ProphetReply, Error>> {
+        Box::pin(async move {
+            buggify!(Prophet, "prophet-call-refused", return Err(prophet_unavailable(REFUSED_MESSAGE)));
+            buggify!(Prophet, "prophet-call-late");
+            let mut reason = "no Prophet member is known".to_owned();
+            let mut candidates = self.candidates();
+            if candidates.is_empty() {
+                candidates = self.discover().await?;
             }
-            let started_at = self.env.now();
-            let timeout = self.timeout();
-            let response = self.relay.call(&address, Forwarded::Prophet(request.clone()), timeout).await;
-            self.grow_registration_timeout_if_expired(started_at, timeout);
-            match response {
-                Ok(Response::Prophet(ProphetReply::NotLeader(leader))) => {
-                    reason = format!("{address} does not lead Prophet");
-                    candidates.retain(|candidate| Some(candidate) != leader.as_ref());
-                    if let Some(leader) = leader.filter(|leader| *leader != address) {
-                        candidates.insert(0, leader);
-                    }
+            let mut attempts = 0;
+            let last_leader = self.leader.lock().expect("lock poisoned").clone();
+            while let Some(address) = candidates.first().cloned() {
+                candidates.remove(0);
+                attempts += 1;
+                if attempts > MEMBER_ATTEMPTS_MAX {
+                    break;
                 }
-                Ok(Response::Prophet(reply)) => {
-                    self.set_leader(Some(address));
-                    buggify!(
-                        Prophet,
-                        "prophet-answer-lost",
-                        !request.changes_cluster(),
-                        return Err(prophet_unavailable(DROPPED_MESSAGE))
-                    );
-                    buggify!(Users, "admin-answer-lost", request.changes_cluster(), return Ok(unknown_outcome_reply()));
-                    buggify!(Prophet, "prophet-answer-late", reply);
-                    return Ok(reply);
-                }
-                Ok(_) => reason = format!("{address} sent an unexpected response"),
-                Err(error) => {
-                    // Forget the cached leader if it is the member that just failed, so that the next request does not
-                    // wait for the same timeout again.
-                    if last_leader.as_ref() == Some(&address) {
-                        self.set_leader(None);
+                let started_at = self.env.now();
+                let timeout = self.timeout();
+                let response = self.relay.call(&address, Forwarded::Prophet(request.clone()), timeout).await;
+                self.grow_registration_timeout_if_expired(started_at, timeout);
+                match response {
+                    Ok(Response::Prophet(ProphetReply::NotLeader(leader))) => {
+                        reason = format!("{address} does not lead Prophet");
+                        candidates.retain(|candidate| Some(candidate) != leader.as_ref());
+                        if let Some(leader) = leader.filter(|leader| *leader != address) {
+                            candidates.insert(0, leader);
+                        }
                     }
-                    reason = match error {
-                        CallError::NotSent => format!("Prophet at {address} cannot be reached"),
-                        CallError::NoResponse => format!("Prophet at {address} does not answer"),
-                    };
-                    reason
-                        .extend(self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")));
-                    let is_unknown = request.changes_cluster() && matches!(error, CallError::NoResponse);
-                    planted!(RepeatUnknownCommand, let is_unknown = false);
-                    if is_unknown {
-                        probe!(Prophet, "an administrator's command gets no answer from Prophet");
-                        return Ok(ProphetReply::Unknown(reason));
+                    Ok(Response::Prophet(reply)) => {
+                        self.set_leader(Some(address));
+                        buggify!(
+                            Prophet,
+                            "prophet-answer-lost",
+                            !request.changes_cluster(),
+                            return Err(prophet_unavailable(DROPPED_MESSAGE))
+                        );
+                        buggify!(
+                            Users,
+                            "admin-answer-lost",
+                            request.changes_cluster(),
+                            return Ok(unknown_outcome_reply())
+                        );
+                        buggify!(Prophet, "prophet-answer-late", reply);
+                        return Ok(reply);
+                    }
+                    Ok(_) => reason = format!("{address} sent an unexpected response"),
+                    Err(error) => {
+                        // Forget the cached leader if it is the member that just failed, so that the next request does not
+                        // wait for the same timeout again.
+                        if last_leader.as_ref() == Some(&address) {
+                            self.set_leader(None);
+                        }
+                        reason = match error {
+                            CallError::NotSent => format!("Prophet at {address} cannot be reached"),
+                            CallError::NoResponse => format!("Prophet at {address} does not answer"),
+                        };
+                        reason.extend(
+                            self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")),
+                        );
+                        let is_unknown = request.changes_cluster() && matches!(error, CallError::NoResponse);
+                        planted!(RepeatUnknownCommand, let is_unknown = false);
+                        if is_unknown {
+                            probe!(Prophet, "an administrator's command gets no answer from Prophet");
+                            return Ok(ProphetReply::Unknown(reason));
+                        }
                     }
                 }
             }
-        }
-        self.set_leader(None);
-        // Members may have moved since the address book was written.
-        let _ = self.discover().await;
-        Err(prophet_unavailable(
-            self.quorum_loss_message().map_or(reason.clone(), |cause| format!("{cause}: {reason}")),
-        ))
+            self.set_leader(None);
+            // Members may have moved since the address book was written.
+            let _ = self.discover().await;
+            Err(prophet_unavailable(
+                self.quorum_loss_message().map_or(reason.clone(), |cause| format!("{cause}: {reason}")),
+            ))
+        })
     }
 
     /// Returns an error message if a quorum of Prophet's members is unreachable. The error from the last member tried

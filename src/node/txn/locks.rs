@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use matrixkv_base::{
     types::Instant,
     wire::{Change, Effect, KeyUse, ObservedKey},
@@ -27,29 +28,42 @@ pub(crate) struct HeldLocks {
 
 impl Transactions {
     /// Locks and reads sorted keys, waiting for any that other transactions have locked.
-    pub async fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> Result<HeldLocks, Error> {
-        let may_grow = uses.iter().any(|(_, key_use)| key_use.may_write);
-        let (locked, observed) = self
-            .lock_all_without_id(LockPlan { key_uses: &uses, id: None, may_use_more_disk: may_grow, waits_for_locks: false, deadline })
-            .await?;
-        let observed = uses.iter().map(|(key, _)| key.clone()).zip(observed).collect();
-        Ok(HeldLocks { attempt: locked, key_uses: uses, observed, locked_at: self.router.env().now() })
+    pub fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> BoxFuture<'_, Result<HeldLocks, Error>> {
+        Box::pin(async move {
+            let may_grow = uses.iter().any(|(_, key_use)| key_use.may_write);
+            let (locked, observed) = self
+                .lock_all_without_id(LockPlan {
+                    key_uses: &uses,
+                    id: None,
+                    may_use_more_disk: may_grow,
+                    waits_for_locks: false,
+                    deadline,
+                })
+                .await?;
+            let observed = uses.iter().map(|(key, _)| key.clone()).zip(observed).collect();
+            Ok(HeldLocks { attempt: locked, key_uses: uses, observed, locked_at: self.router.env().now() })
+        })
     }
 
     /// Commits `changes` and releases all locks. Success also proves that the locks were held until now. TTLs are
     /// measured from when [`HeldLocks::observed`] was read, so that a slow script does not extend a TTL that it copies.
-    pub async fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
-        let HeldLocks { attempt: locked, key_uses: uses, observed, locked_at } = locks;
-        let elapsed = self.router.env().now().since(locked_at).as_millis() as u64;
-        let settlements = uses.into_iter().zip(observed.into_values()).map(|((key, key_use), observed)| {
-            let change =
-                key_use.may_write.then(|| changes.remove(&key)).flatten().map(|change| change.after_elapsed(elapsed));
-            (key, change.map(|change| Effect::of(observed.revision, change)))
-        });
-        let settlements = settlements.collect();
-        if !changes.is_empty() {
-            return Err(Error::invalid("a transaction writes a key that it has not locked for writing"));
-        }
-        self.commit_or_fail(locked, settlements).await
+    pub fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let HeldLocks { attempt: locked, key_uses: uses, observed, locked_at } = locks;
+            let elapsed = self.router.env().now().since(locked_at).as_millis() as u64;
+            let settlements = uses.into_iter().zip(observed.into_values()).map(|((key, key_use), observed)| {
+                let change = key_use
+                    .may_write
+                    .then(|| changes.remove(&key))
+                    .flatten()
+                    .map(|change| change.after_elapsed(elapsed));
+                (key, change.map(|change| Effect::of(observed.revision, change)))
+            });
+            let settlements = settlements.collect();
+            if !changes.is_empty() {
+                return Err(Error::invalid("a transaction writes a key that it has not locked for writing"));
+            }
+            self.commit_or_fail(locked, settlements).await
+        })
     }
 }

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use matrixkv_base::{
     types::Instant,
     wire::{StepResult, TxnOp, TxnReply},
@@ -24,47 +25,55 @@ const SINGLE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(750);
 
 impl Transactions {
     /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
-    pub async fn read_once(&self, keys: &[(Bytes, bool)], bytes_max: usize) -> Result<UnlockedRead, Error> {
-        self.read_unlocked(keys, false, bytes_max, self.single_attempt_deadline()).await
+    pub fn read_once<'a>(
+        &'a self,
+        keys: &'a [(Bytes, bool)],
+        bytes_max: usize,
+    ) -> BoxFuture<'a, Result<UnlockedRead, Error>> {
+        Box::pin(async move { self.read_unlocked(keys, false, bytes_max, self.single_attempt_deadline()).await })
     }
 
     /// Attempts a program once, and returns the results of the steps that were executed. The list is empty after a
     /// conflict or a failed condition. `runs_writes_one_by_one` selects [`TxnOp::RunSteps`].
-    pub async fn run_once(&self, txn: PreparedTxn, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
-        let result = match &txn.strategy {
-            CommitStrategy::OneShard => {
-                let op = match Arc::unwrap_or_clone(txn.op) {
-                    TxnOp::Run(program, _) if is_stepwise => TxnOp::RunSteps(program),
-                    op => op,
-                };
-                match self.router.send_txn_op(op, self.deadline()).await?.0 {
-                    TxnReply::Evaluated(result) => result,
-                    TxnReply::Conflict | TxnReply::DoesNotFit => return Ok(Vec::new()),
-                    _ => return Err(unexpected_reply()),
-                }
-            }
-            CommitStrategy::FastPath(commit_range) if !is_stepwise => {
-                let uses = txn.program().keys();
-                let may_grow = !txn.program().only_removes();
-                let plan = LockPlan {
-                    key_uses: &uses,
-                    id: None,
-                    may_use_more_disk: may_grow,
-                    waits_for_locks: false,
-                    deadline: self.single_attempt_deadline(),
-                };
-                match Box::pin(self.run_fast_path(&txn, plan, commit_range, self.deadline())).await? {
-                    FastPathOutcome::Done(result) => result,
-                    FastPathOutcome::Conflict => {
-                        self.metrics.record_transaction_event("conflict");
-                        return Ok(Vec::new());
+    pub fn run_once(&self, txn: PreparedTxn, is_stepwise: bool) -> BoxFuture<'_, Result<Vec<StepResult>, Error>> {
+        Box::pin(async move {
+            let result = match &txn.strategy {
+                CommitStrategy::OneShard => {
+                    let op = match Arc::unwrap_or_clone(txn.op) {
+                        TxnOp::Run(program, _) if is_stepwise => TxnOp::RunSteps(program),
+                        op => op,
+                    };
+                    match self.router.send_txn_op(op, self.deadline()).await?.0 {
+                        TxnReply::Evaluated(result) => result,
+                        TxnReply::Conflict | TxnReply::DoesNotFit => return Ok(Vec::new()),
+                        _ => return Err(unexpected_reply()),
                     }
-                    FastPathOutcome::TooLarge => return Ok(Vec::new()),
                 }
-            }
-            CommitStrategy::FastPath(_) | CommitStrategy::ReadOnly | CommitStrategy::LockAll => return Ok(Vec::new()),
-        };
-        if result.conditions_held { result.results.ok_or_else(unexpected_reply) } else { Ok(Vec::new()) }
+                CommitStrategy::FastPath(commit_range) if !is_stepwise => {
+                    let uses = txn.program().keys();
+                    let may_grow = !txn.program().only_removes();
+                    let plan = LockPlan {
+                        key_uses: &uses,
+                        id: None,
+                        may_use_more_disk: may_grow,
+                        waits_for_locks: false,
+                        deadline: self.single_attempt_deadline(),
+                    };
+                    match Box::pin(self.run_fast_path(&txn, plan, commit_range, self.deadline())).await? {
+                        FastPathOutcome::Done(result) => result,
+                        FastPathOutcome::Conflict => {
+                            self.metrics.record_transaction_event("conflict");
+                            return Ok(Vec::new());
+                        }
+                        FastPathOutcome::TooLarge => return Ok(Vec::new()),
+                    }
+                }
+                CommitStrategy::FastPath(_) | CommitStrategy::ReadOnly | CommitStrategy::LockAll => {
+                    return Ok(Vec::new());
+                }
+            };
+            if result.conditions_held { result.results.ok_or_else(unexpected_reply) } else { Ok(Vec::new()) }
+        })
     }
 
     fn single_attempt_deadline(&self) -> Instant {

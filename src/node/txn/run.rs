@@ -3,14 +3,15 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use matrixkv_base::{
     buggify::buggify,
     planted,
     probe::probe,
     types::{Attempts, Instant},
     wire::{
-        Change, Effect, KeyUse, ObservedKey, Program, ProgramResult, StoredTxnResults, RetryRecord, Settlements, KeyEvaluationState, TxnReply,
-        WriteId, encoded_bytes,
+        Change, Effect, KeyEvaluationState, KeyUse, ObservedKey, Program, ProgramResult, RetryRecord, Settlements,
+        StoredTxnResults, TxnReply, WriteId, encoded_bytes,
     },
 };
 
@@ -39,15 +40,17 @@ pub(super) enum FastPathOutcome {
 
 impl Transactions {
     /// Runs a program. If it has an id, a retry of the request has no further effect and returns the same results.
-    pub async fn run(&self, txn: &PreparedTxn) -> Result<ProgramResult, Error> {
-        let deadline = self.deadline();
-        if txn.strategy != CommitStrategy::OneShard {
-            return Box::pin(self.run_multi_command(txn, None, deadline)).await;
-        }
-        match self.router.send_txn_op(txn.op.clone(), deadline).await? {
-            (TxnReply::Evaluated(result), _) => Ok(result),
-            first_response => Box::pin(self.run_multi_command(txn, Some(first_response), deadline)).await,
-        }
+    pub fn run<'a>(&'a self, txn: &'a PreparedTxn) -> BoxFuture<'a, Result<ProgramResult, Error>> {
+        Box::pin(async move {
+            let deadline = self.deadline();
+            if txn.strategy != CommitStrategy::OneShard {
+                return Box::pin(self.run_multi_command(txn, None, deadline)).await;
+            }
+            match self.router.send_txn_op(txn.op.clone(), deadline).await? {
+                (TxnReply::Evaluated(result), _) => Ok(result),
+                first_response => Box::pin(self.run_multi_command(txn, Some(first_response), deadline)).await,
+            }
+        })
     }
 
     /// Runs a program like [`Self::run`]. If a full disk rejects the program, retries it using the disk's reserved
@@ -55,7 +58,7 @@ impl Transactions {
     pub async fn run_with_disk_reserve(&self, txn: &PreparedTxn) -> Result<ProgramResult, Error> {
         match self.run(txn).await {
             Err(error) if error.is_transient() && matches!(error.cause(), Cause::DiskFull { .. }) => {
-                Box::pin(self.run(&txn.using_disk_reserve())).await
+                self.run(&txn.using_disk_reserve()).await
             }
             result => result,
         }
@@ -73,7 +76,7 @@ impl Transactions {
         let uses = program.keys();
         let Some(id_index) = Program::write_id_key_index(&uses) else {
             let keys: Vec<_> = uses.into_iter().map(|(key, key_use)| (key, key_use.needs_value)).collect();
-            let observed = Box::pin(self.read_atomically(&keys, false)).await?;
+            let observed = self.read_atomically(&keys, false).await?;
             return Ok(self.evaluate(program, &keys, &observed)?.0);
         };
         let may_grow =
@@ -113,12 +116,15 @@ impl Transactions {
 
     /// Runs a compare-and-swap on `key`, which was read at `revision`, and returns whether the condition held. If the
     /// response is lost, the outcome can be recovered from the shard's next leader.
-    pub async fn swap(&self, key: Bytes, revision: u64, program: Program) -> Result<bool, Error> {
-        match self.send_compare_and_swap(key, revision, program, self.limits.key_bytes_max, self.deadline()).await? {
-            CommitOutcome::Committed => Ok(true),
-            CommitOutcome::Aborted => Ok(false),
-            CommitOutcome::Unknown => Err(lost_commit_error()),
-        }
+    pub fn swap(&self, key: Bytes, revision: u64, program: Program) -> BoxFuture<'_, Result<bool, Error>> {
+        Box::pin(async move {
+            match self.send_compare_and_swap(key, revision, program, self.limits.key_bytes_max, self.deadline()).await?
+            {
+                CommitOutcome::Committed => Ok(true),
+                CommitOutcome::Aborted => Ok(false),
+                CommitOutcome::Unknown => Err(lost_commit_error()),
+            }
+        })
     }
 
     /// Commits a multi-shard transaction on the fast path: locks all keys outside the index range `commit_range`, then
@@ -194,11 +200,15 @@ impl Transactions {
                     |(of, id): &(usize, WriteId)| *of == index || !id.is_stored_in_key_row() && slot.change.is_some();
                 let id = plan.id.filter(is_wanted);
                 let is_changed = slot.change.is_some() || id.is_some();
-                let retry_record =
-                    id.map_or(RetryRecord::Nothing, |(_, id)| RetryRecord::ConditionOutcome(id, result.conditions_held));
+                let retry_record = id
+                    .map_or(RetryRecord::Nothing, |(_, id)| RetryRecord::ConditionOutcome(id, result.conditions_held));
                 (
                     slot.key,
-                    is_changed.then_some(Effect { reserved_version: slot.next_version, change: slot.change, retry_record }),
+                    is_changed.then_some(Effect {
+                        reserved_version: slot.next_version,
+                        change: slot.change,
+                        retry_record,
+                    }),
                 )
             });
             let mut settlements: Settlements = settlements.collect();
@@ -219,7 +229,12 @@ impl Transactions {
 
     /// Returns the transaction's results in the form that is stored with its writes, so that a retry can return them
     /// again. Returns `None` if there are none, or if they would make the commit command too large for a raft entry.
-    fn replay_if_fits(&self, settlements: &Settlements, program: &Program, result: &ProgramResult) -> Option<StoredTxnResults> {
+    fn replay_if_fits(
+        &self,
+        settlements: &Settlements,
+        program: &Program,
+        result: &ProgramResult,
+    ) -> Option<StoredTxnResults> {
         let replay = StoredTxnResults::new(program, result)?;
         let bytes = encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + DECIDE_OVERHEAD_BYTES;
         (bytes as u64 <= self.router.entry_bytes_max()).then_some(replay)
@@ -238,24 +253,32 @@ impl Transactions {
 
     /// Reads sorted keys atomically. Falls back to locking them if they change during the lock-free read. `wants_time`
     /// requests [`ObservedKey::unix_time`].
-    pub async fn read_atomically(&self, keys: &[(Bytes, bool)], wants_time: bool) -> Result<Vec<ObservedKey>, Error> {
-        let deadline = self.deadline();
-        if let Some(observed) = self.read_optimistically(keys, wants_time, deadline).await? {
-            return Ok(observed);
-        }
-        probe!(Transactions, "a transaction that only reads takes holds");
-        let read =
-            |(key, needs_value): &(Bytes, bool)| (key.clone(), KeyUse { may_write: false, needs_value: *needs_value });
-        let uses: Vec<_> = keys.iter().map(read).collect();
-        loop {
-            let plan = LockPlan { key_uses: &uses, id: None, may_use_more_disk: false, waits_for_locks: false, deadline };
-            let (locked, observed) = Box::pin(self.lock_all_without_id(plan)).await?;
-            if let CommitOutcome::Committed =
-                self.decide(locked, unlock_only(keys)).await.map_err(Error::mark_not_done)?
-            {
+    pub fn read_atomically<'a>(
+        &'a self,
+        keys: &'a [(Bytes, bool)],
+        wants_time: bool,
+    ) -> BoxFuture<'a, Result<Vec<ObservedKey>, Error>> {
+        Box::pin(async move {
+            let deadline = self.deadline();
+            if let Some(observed) = self.read_optimistically(keys, wants_time, deadline).await? {
                 return Ok(observed);
             }
-        }
+            probe!(Transactions, "a transaction that only reads takes holds");
+            let read = |(key, needs_value): &(Bytes, bool)| {
+                (key.clone(), KeyUse { may_write: false, needs_value: *needs_value })
+            };
+            let uses: Vec<_> = keys.iter().map(read).collect();
+            loop {
+                let plan =
+                    LockPlan { key_uses: &uses, id: None, may_use_more_disk: false, waits_for_locks: false, deadline };
+                let (locked, observed) = Box::pin(self.lock_all_without_id(plan)).await?;
+                if let CommitOutcome::Committed =
+                    self.decide(locked, unlock_only(keys)).await.map_err(Error::mark_not_done)?
+                {
+                    return Ok(observed);
+                }
+            }
+        })
     }
 
     /// Checks the sizes of the writes, and commits an attempt that has locked all its keys.
