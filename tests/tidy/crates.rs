@@ -81,6 +81,7 @@ fn only_the_core_has_debug_assertions() {
         "src/cli",
         "src/ctl",
         "src/backup",
+        "src/base",
         "src/client",
         "src/env",
         "src/node",
