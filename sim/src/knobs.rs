@@ -24,14 +24,13 @@ use std::{
     time::Duration,
 };
 
+pub use clients::{Clients, Mix, USUAL_ANSWER};
+pub use last_fault::LastFault;
+pub use lasting_fault::{Keeper, LastingFault};
 use matrixkv::types::{ClusterVersion, Rng};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use toml::Table;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
-
-pub use clients::{Clients, Mix, USUAL_ANSWER};
-pub use last_fault::LastFault;
-pub use lasting_fault::{Keeper, LastingFault};
 
 use crate::span;
 

@@ -24,7 +24,10 @@ impl DeadRows {
     pub fn of(rows: &RowKeys, head: &Head) -> DeadRows {
         // A log row has its last revision in its key, and a part has the revision before its log row.
         let log = KeyRange { start: rows.log(0).into(), end: rows.log(head.applied.saturating_add(1)).into() };
-        let parts = KeyRange { start: rows.staged_part_key(0, 0, 0).into(), end: rows.staged_part_key(head.applied, 0, 0).into() };
+        let parts = KeyRange {
+            start: rows.staged_part_key(0, 0, 0).into(),
+            end: rows.staged_part_key(head.applied, 0, 0).into(),
+        };
         DeadRows { keyspace: rows.all(), ranges: [log, parts, KeyRange::of_prefix(&rows.legacy_fence())] }
     }
 

@@ -90,7 +90,8 @@ fn fit_head(rows: &RowKeys, pairs: &Pairs) -> Head {
     let within = |range: KeyRange| pairs.range(range.start..range.end).map(|(_, entry)| &entry.value[..]);
     let stored = pairs.get(&rows.head()[..]).and_then(|row| Head::decode_row(Some(&row.value.clone().into())).ok());
     let stored = stored.unwrap_or_else(Head::empty);
-    let current = within(KeyRange::of_prefix(&rows.current_value_key(&[]))).filter_map(|row| KeyValue::decode(row).ok());
+    let current =
+        within(KeyRange::of_prefix(&rows.current_value_key(&[]))).filter_map(|row| KeyValue::decode(row).ok());
     let last_row = within(KeyRange { start: rows.log(0).into(), end: rows.head().into() }).next_back();
     let logged = last_row.and_then(|row| LogRow::decode(row).ok()).map(|row| row.last);
     let revision = current.map(|kv| kv.mod_revision).chain(logged).fold(stored.revision, i64::max);
@@ -98,7 +99,8 @@ fn fit_head(rows: &RowKeys, pairs: &Pairs) -> Head {
     while applied > stored.applied
         && let Some(row) = pairs.get(&rows.log(applied)[..]).and_then(|row| LogRow::decode(&row.value[..]).ok())
         && (1..applied).contains(&row.after)
-        && (0..row.parts.len()).all(|number| pairs.contains_key(&rows.staged_part_key(row.after, row.commits, number)[..]))
+        && (0..row.parts.len())
+            .all(|number| pairs.contains_key(&rows.staged_part_key(row.after, row.commits, number)[..]))
     {
         applied = row.after;
     }

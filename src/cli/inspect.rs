@@ -60,7 +60,9 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         unowned_rows,
         ..
     } = inspection;
-    let Inspection { installing_replicas: installing, rows_being_installed: installing_rows, orphaned_range_rows, .. } = inspection;
+    let Inspection {
+        installing_replicas: installing, rows_being_installed: installing_rows, orphaned_range_rows, ..
+    } = inspection;
     println!("replicas  {replicas} with data, {awaiting_snapshot} that wait for a snapshot; {tombstones} tombstones");
     println!("rows      {rows} of replicas ({}), {unowned_rows} without an owner", BinaryBytes(bytes));
     if installing > 0 {

@@ -28,7 +28,7 @@ pub struct TakeBackArgs {
 /// Runs `matrixkv take-back`, and prints the result or the reason why it was refused.
 pub fn take_back(args: TakeBackArgs) -> ExitCode {
     match run(args) {
-        Ok(RestoredQuarantinedFiles { UnquarantineResult: store, displaced_files_pattern: displaced }) => {
+        Ok(RestoredQuarantinedFiles { store, displaced_files_pattern: displaced }) => {
             println!("the files of {store} are in use again, and those that were in the way are kept as {displaced}");
             println!("start the node now");
             ExitCode::SUCCESS

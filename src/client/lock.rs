@@ -157,7 +157,8 @@ impl<E: Env> Client<E> {
 
     /// Returns a clone of this client with the timeout and retries that suit a lock with this `ttl`.
     fn lock_client(&self, ttl: Duration) -> Client<E> {
-        let client = self.clone().with_timeout(self.nodes.timeout.min(TIMEOUT_MIN.max(ttl / REQUEST_TIMEOUT_TTL_DIVISOR)));
+        let client =
+            self.clone().with_timeout(self.nodes.timeout.min(TIMEOUT_MIN.max(ttl / REQUEST_TIMEOUT_TTL_DIVISOR)));
         if self.retries.is_some() { client } else { client.with_retries(DEFAULT_RETRY_PERIOD) }
     }
 
@@ -278,7 +279,11 @@ impl<E: Env> LockTask<E> {
     async fn renew(&self) -> Result<bool, Failure> {
         let sent = self.now();
         buggify!(Client, "client-lock-renewal-late");
-        let is_held = self.client.txn(&self.txn_conditional_on_lock().then(Step::expire(&self.key, Some(self.ttl)))).await?.is_then;
+        let is_held = self
+            .client
+            .txn(&self.txn_conditional_on_lock().then(Step::expire(&self.key, Some(self.ttl))))
+            .await?
+            .is_then;
         if is_held {
             self.extend_deadline(sent);
         }

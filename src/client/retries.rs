@@ -129,7 +129,7 @@ impl Retries {
                 // Return the session to the pool first, so that the next line leases the same session again, with a new
                 // sequence number.
                 in_flight.lease = None;
-                in_flight.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.StaleSequenceNumber));
+                in_flight.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.next));
                 response = in_flight.send(nodes, request, &key).await;
             }
             let result = classify(response);
@@ -206,7 +206,7 @@ fn stale_number(response: &Answer) -> Option<StaleSequenceNumber> {
     if response.status != 409 {
         return None;
     }
-    Some(StaleSequenceNumber { StaleSequenceNumber: ErrorFields::parse(response)?.next_number? })
+    Some(StaleSequenceNumber { next: ErrorFields::parse(response)?.next_number? })
 }
 
 /// Converts `failure` to [`Failure::Unknown`]. A rejected retry does not prove that the earlier attempts had no effect.

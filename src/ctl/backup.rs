@@ -129,11 +129,13 @@ impl BackupArgs {
             return Ok(());
         }
         match Mounts::read().volatility(&directory) {
-            Some(why @ (Volatility::ContainerLayer | Volatility::AnonymousVolume)) if is_in_container_image() => Err(format!(
-                "{} {why}, so no backup is made. Name a directory on a mounted volume, or add --copy-out if you will \
+            Some(why @ (Volatility::ContainerLayer | Volatility::AnonymousVolume)) if is_in_container_image() => {
+                Err(format!(
+                    "{} {why}, so no backup is made. Name a directory on a mounted volume, or add --copy-out if you will \
                  copy the files out of the container",
-                shown(&directory)
-            )),
+                    shown(&directory)
+                ))
+            }
             Some(why) => {
                 eprintln!("matrixkv: warning: {} {why}; copy the backup elsewhere", shown(&directory));
                 Ok(())

@@ -231,7 +231,9 @@ async fn set(
 ) -> Result<Answer, RequestError> {
     let header = condition.header();
     // Use `/set` only for short text. JSON escapes could push a long value over the size limit of a request body.
-    if let Some(value) = out::as_plain_text(value).filter(|value| ttl.is_none() && header.is_none() && value.len() < 1 << 16) {
+    if let Some(value) =
+        out::as_plain_text(value).filter(|value| ttl.is_none() && header.is_none() && value.len() < 1 << 16)
+    {
         return client.request("POST", "/set", None, show::json(Pair { key, value }).as_bytes()).await;
     }
     let ttl = ttl.map_or_else(String::new, |ttl| format!("?ttl={}s{}ms", ttl.as_secs(), ttl.subsec_millis()));
@@ -268,7 +270,9 @@ fn print_value(key: &str, response: &Answer, prints_version: bool) -> CommandSta
         (true, Some(version)) if out::is_json() => out::print(json!({ "key": key, "version": version.to_string() })),
         (true, Some(version)) => out::print(version),
         _ if out::is_json() => out::print(String::from_utf8_lossy(&response.body)),
-        _ if stdout().is_terminal() => out::print(out::as_plain_text(value).map_or_else(|| out::escape(value), String::from)),
+        _ if stdout().is_terminal() => {
+            out::print(out::as_plain_text(value).map_or_else(|| out::escape(value), String::from))
+        }
         _ => out::bytes(value),
     }
     CommandStatus::Done

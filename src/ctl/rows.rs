@@ -35,7 +35,8 @@ const HEADER_SEARCH_LINES_MAX: usize = 10;
 
 const HEADER_BELOW_TITLE_ERROR: &str = "this looks like a header row below a title; remove the rows above it and give --header, or give \
                      --no-header to load them all as keys";
-const TITLE_ROW_ERROR: &str = "this first row has no value and looks like a title; --header skips it, --no-header loads it";
+const TITLE_ROW_ERROR: &str =
+    "this first row has no value and looks like a title; --header skips it, --no-header loads it";
 const HEADER_ROW_ERROR: &str = "this looks like a header row; --header skips it, --no-header loads it";
 const SWAPPED_COLUMNS_ERROR: &str = "this header row has the value before the key; swap the columns, or give --no-header to load \
                        this row and the others as they are";

@@ -170,7 +170,10 @@ pub(super) fn shard_for_key(shards: Shards, key: &str, names: &NodeNames) -> Ren
 
 fn first_shard(shards: &Shards, names: &NodeNames, is_wanted: impl Fn(&Shard) -> bool) -> Option<RenderedOutput> {
     let index = shards.all().iter().position(is_wanted)?;
-    Some(RenderedOutput { selected_shard_index: Some(index), ..shard_table(&shards.all()[index..=index], names).into() })
+    Some(RenderedOutput {
+        selected_shard_index: Some(index),
+        ..shard_table(&shards.all()[index..=index], names).into()
+    })
 }
 
 /// Renders `/explain`, with node names added to the stores.

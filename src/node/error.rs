@@ -117,7 +117,7 @@ impl Error {
         let cause = match refusal.cause {
             // The client is at fault, so the message does not mention the store.
             Refused::Invalid => return Error::invalid(refusal.text.as_str()),
-            Refused::StaleNumber(StaleSequenceNumber { StaleSequenceNumber: next }) => {
+            Refused::StaleNumber(StaleSequenceNumber { next }) => {
                 return Error::new(Cause::StaleSequenceNumber { next }, refusal.text.as_str());
             }
             Refused::IdempotencyKeyReused => return Error::new(Cause::IdempotencyKeyReused, refusal.to_string()),
@@ -125,7 +125,9 @@ impl Error {
                 Cause::Unavailable
             }
             Refused::Overloaded => Cause::Overloaded,
-            Refused::KeyIsBusy(Some(BusyKey { retry_after_seconds: seconds })) => Cause::IdempotencyLimitReached { seconds },
+            Refused::KeyIsBusy(Some(BusyKey { retry_after_seconds: seconds })) => {
+                Cause::IdempotencyLimitReached { seconds }
+            }
             Refused::KeyIsBusy(None) | Refused::Locked => Cause::Contended,
             Refused::DiskFull => Cause::DiskFull { store },
             Refused::ValueLost => Cause::ValueLost,

@@ -283,8 +283,12 @@ fn a_keyspace_on_five_nodes_comes_back_from_snapshots_of_two_moments() {
     let rows = RowKeys::for_keyspace("");
     // No shard begins at the head itself, so its shard begins behind the last row that the log can have.
     let head = rows.log(i64::MAX);
-    let shards =
-        [(rows.attachment(0, b""), old), (rows.current_value_key(b"m"), new), (head, old), (rows.applier(), &nodes[2..])];
+    let shards = [
+        (rows.attachment(0, b""), old),
+        (rows.current_value_key(b"m"), new),
+        (head, old),
+        (rows.applier(), &nodes[2..]),
+    ];
     shards.iter().for_each(|(start, _)| split(&nodes[0], start));
     shards.iter().for_each(|(start, nodes)| place(start, nodes));
     put(&nodes[0], "d", b"last", 0);

@@ -16,7 +16,7 @@ use tokio::{runtime::Runtime, time::timeout};
 use crate::support::{Folder, Line, PATIENCE, signal, single, within};
 
 /// The refusal of a mock. Its number is far ahead of the clock.
-const STALE: StaleSequenceNumber = StaleSequenceNumber { StaleSequenceNumber: 1 << 52 };
+const STALE: StaleSequenceNumber = StaleSequenceNumber { next: 1 << 52 };
 
 fn runtime() -> Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
@@ -46,7 +46,7 @@ impl Mock {
                 requests.lock().unwrap().push(request.clone());
                 if let Some(status) = status(number, &request) {
                     let body = if status == 409 {
-                        format!(r#"{{"error":"","next-number":{}}}"#, STALE.StaleSequenceNumber)
+                        format!(r#"{{"error":"","next-number":{}}}"#, STALE.next)
                     } else {
                         String::new()
                     };
@@ -244,7 +244,7 @@ fn a_write_gets_a_new_number_only_if_no_try_may_have_happened() {
         (result, node.headers("client-session").into_iter().map(number).collect::<Vec<u64>>())
     };
     let (result, numbers) = write(&[503, 409, 200]);
-    assert_eq!((result, &numbers[1..]), (Ok(()), &[numbers[0], STALE.StaleSequenceNumber][..]));
+    assert_eq!((result, &numbers[1..]), (Ok(()), &[numbers[0], STALE.next][..]));
     let (result, numbers) = write(&[504, 409, 200]);
     assert!(matches!(result, Err(Failure::Unknown(_))) && numbers == [numbers[0]; 2], "{result:?} {numbers:?}");
 }

@@ -4,10 +4,10 @@
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use bytes::Bytes;
-use matrixkv::env::MemoryDisk;
 use matrixkv::{
     config::Config,
     engine::{Batch, Engine},
+    env::MemoryDisk,
     store::{Input, Send, Store, StoreConfig, Ticket},
     types::{
         ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId,

@@ -5,8 +5,8 @@ use matrixkv::{
     restore::{NodeRestoreState, RestoreWait, RestoreWaitOutcome},
     types::{Epoch, Incarnation, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Role, Shard, ShardId, StoreId, User},
     wire::{
-        ClusterKnowledge, MemberInfo, ClusterPolicy, RestoreLoss, RestorePlan, RestoreQueryReply, RestoreReport, StoreInfo,
-        StoreState,
+        ClusterKnowledge, ClusterPolicy, MemberInfo, RestoreLoss, RestorePlan, RestoreQueryReply, RestoreReport,
+        StoreInfo, StoreState,
     },
 };
 
@@ -86,8 +86,10 @@ fn a_split_between_the_snapshots_is_no_loss() {
 fn keys_that_moved_between_the_snapshots_wait_for_an_administrator() {
     let mut nodes = nodes([vec![shard(1, range("", "m"), 2, &[1, 2, 3])], vec![], vec![]]);
     assert_eq!(agree(&mut nodes), None);
-    let losses =
-        [RestoreLoss { range: range("", "m"), is_entirely_lost: false }, RestoreLoss { range: range("m", ""), is_entirely_lost: true }];
+    let losses = [
+        RestoreLoss { range: range("", "m"), is_entirely_lost: false },
+        RestoreLoss { range: range("m", ""), is_entirely_lost: true },
+    ];
     assert_eq!(wait(&mut nodes[0]).losses(), losses);
     wait(&mut nodes[0]).confirm(&[], true).unwrap();
     assert_eq!(agree(&mut nodes).unwrap().losses, losses);

@@ -7,7 +7,7 @@ use super::{ROOT, code, comment, files, words, wrong_lines};
 /// Whether the line depends on planted bugs in another way than by beginning such a statement.
 fn has_other_form(line: &str) -> bool {
     let rest = line.trim_start().strip_prefix("planted!(").unwrap_or(line);
-    let asks = words(rest).any(|word| matches!(word, "Bug" | "is_planted" | "CAN_PLANT"));
+    let asks = words(rest).any(|word| matches!(word, "Bug" | "is_planted" | "CAN_PLANT_BUGS"));
     comment(line).is_none() && (asks || ["planted!", "@strikes", "\"planted\""].iter().any(|mark| rest.contains(mark)))
 }
 

@@ -68,7 +68,9 @@ impl Oracle {
         }
         for key in suspects {
             let Some((revision, contents)) = self.keys.get(&key).and_then(|changes| changes.last()) else { continue };
-            if *revision <= self.mark && stored.get(&rows.current_value_key(&key)) != contents.as_ref().map(current_value) {
+            if *revision <= self.mark
+                && stored.get(&rows.current_value_key(&key)) != contents.as_ref().map(current_value)
+            {
                 self.fail(format!("the row of {key:?} lacks revision {revision}, and the mark is {}", self.mark));
             }
         }
@@ -79,7 +81,8 @@ impl Oracle {
             self.fail(format!("a commit follows revision {}, and the last one is {}", row.after, self.revision()));
         }
         self.revision = Some(row.last);
-        let part = |number| stored.get(&rows::RowKeys::for_keyspace("").staged_part_key(row.after, row.commits, number));
+        let part =
+            |number| stored.get(&rows::RowKeys::for_keyspace("").staged_part_key(row.after, row.commits, number));
         let parts = (0..row.parts.len()).filter_map(part).map(|part| LogRow::decode(part).expect("a part"));
         for event in parts.flat_map(|part| part.events).chain(row.events.clone()) {
             let kv = event.kv.expect("an event has a key");

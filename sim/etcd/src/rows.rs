@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use matrixkv_base::{
     types::KeyRange,
-    wire::{FoundValue, Program, ProgramResult, ScanDetail, KeyEvaluationState},
+    wire::{FoundValue, KeyEvaluationState, Program, ProgramResult, ScanDetail},
 };
 use matrixkv_etcd::RowPage;
 

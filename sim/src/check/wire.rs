@@ -120,7 +120,8 @@ impl Promise {
         let Promise { shard, replica, term, kept } = *self;
         let (prefix, file) = if shard == ShardId::METADATA { ("prophet.", PROPHET) } else { ("store.", STORE) };
         let open = || Engine::open(&disk.synced_part(prefix), Path::new(file));
-        let lack = probe::without_counting_probes(|| self.lack(&open()?.view())).unwrap_or_else(|error| Some(error.to_string()));
+        let lack = probe::without_counting_probes(|| self.lack(&open()?.view()))
+            .unwrap_or_else(|error| Some(error.to_string()));
         let Some(lack) = lack else { return Ok(()) };
         let sent = match kept {
             Kept::Vote(candidate) => format!("votes for {candidate}"),

@@ -109,9 +109,11 @@ fn describe(envelope: &Envelope) -> Described {
         Body::SnapshotChunk(chunk) => ("snapshot chunk", chunk.head.shard.0, text),
         Body::ChunkAck(ack) => ("snapshot chunk", ack.shard.0, text),
         Body::Removed(removal) => ("removal", removal.shard.0, text),
-        Body::StoreAlive { .. } | Body::AliveWithWallClock { .. } | Body::Fullness(_) | Body::RequestAddresses | Body::Addresses(_) => {
-            ("store alive", 0, text)
-        }
+        Body::StoreAlive { .. }
+        | Body::AliveWithWallClock { .. }
+        | Body::Fullness(_)
+        | Body::RequestAddresses
+        | Body::Addresses(_) => ("store alive", 0, text),
         Body::Request { request: Request::Data(_), .. } | Body::Response { response: Response::Data(_), .. } => {
             ("forwarded request", 0, text)
         }

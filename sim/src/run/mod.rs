@@ -24,8 +24,12 @@ use matrixkv::{
     probe, threshold,
 };
 use matrixkv_story::panic;
+pub use report::{Report, Verdict, is_quick_build, release_simulator, simulator};
+pub use results::{RunResult, json_lines, junit};
+pub(crate) use start::{End, start_nodes};
 
 use self::watchdog::Watchdog;
+pub use crate::tools::run::*;
 use crate::{
     check::{
         Invariant, Violation, linear,
@@ -41,12 +45,6 @@ use crate::{
     record::{Activity, Record},
     world::World,
 };
-
-pub use report::{Report, Verdict, is_quick_build, release_simulator, simulator};
-pub use results::{RunResult, json_lines, junit};
-pub(crate) use start::{End, start_nodes};
-
-pub use crate::tools::run::*;
 
 /// The options of a run.
 #[derive(Clone, Debug)]

@@ -20,7 +20,6 @@ use matrixkv::{
     threshold,
     types::{Order, Rng},
 };
-
 use matrixkv_story::panic;
 
 use crate::env::{SimDisk, Trace, run_seed};

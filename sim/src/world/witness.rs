@@ -55,7 +55,9 @@ impl Witness for Watched {
         let Watched(ref world, node) = *self;
         world.record().observer.fact(node, world.now(), fact);
         match fact {
-            TraceEvent::ReplicaOpened { shard, .. } if *shard != ShardId::METADATA => world.nodes()[node].is_store = true,
+            TraceEvent::ReplicaOpened { shard, .. } if *shard != ShardId::METADATA => {
+                world.nodes()[node].is_store = true
+            }
             TraceEvent::ClusterVersionRequired { version } => world.check_version(node, *version),
             _ => {}
         }

@@ -13,8 +13,8 @@ use matrixkv::{
         StoreId,
     },
     wire::{
-        DataReply, DataRequest, Edit, Op, OpResult, OrphanedKeysServedElsewhere, RangeOp, Refusal, RefusalCause, RemovalNotice,
-        ScanDetail, StoreHeartbeatResponse, Ttl, Write,
+        DataReply, DataRequest, Edit, Op, OpResult, OrphanedKeysServedElsewhere, RangeOp, Refusal, RefusalCause,
+        RemovalNotice, ScanDetail, StoreHeartbeatResponse, Ttl, Write,
     },
 };
 use matrixkv_sim::{
@@ -261,8 +261,15 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
     node.judge("a split", 5, |node| drop(node.ask([Op::Split { key: "b".into(), pins_boundary: false }])));
     assert_eq!(node.store.find_stats_mismatches(&node.engine.view()).unwrap(), []);
     node.judge("the removal of a replica", 5, |node| {
-        node.settle([Input::RemovedByProphet(RemovalNotice { shard: SHARD, replica: ReplicaId(1), epoch: Epoch::MERGED })]);
-        node.settle([Input::OrphanedKeysServed(vec![OrphanedKeysServedElsewhere { replica: ReplicaId(1), range: KeyRange::all() }])]);
+        node.settle([Input::RemovedByProphet(RemovalNotice {
+            shard: SHARD,
+            replica: ReplicaId(1),
+            epoch: Epoch::MERGED,
+        })]);
+        node.settle([Input::OrphanedKeysServed(vec![OrphanedKeysServedElsewhere {
+            replica: ReplicaId(1),
+            range: KeyRange::all(),
+        }])]);
     });
     assert!(node.rows() < KEYS as usize / 10);
 }
@@ -327,7 +334,8 @@ fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
         node.engine.close_segment().unwrap();
         while node.engine.flush().unwrap() {}
         node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
-        let put = |number| Op::Write(Write::plain(key(number), Edit::Put(vec![0; 1000].into())).with_deduplication_id(b"id"));
+        let put =
+            |number| Op::Write(Write::plain(key(number), Edit::Put(vec![0; 1000].into())).with_deduplication_id(b"id"));
         for first in (0..ROWS).step_by(500) {
             node.ask((first..first + 500).map(put));
         }

@@ -111,7 +111,9 @@ pub fn a_busy_shard_is_split_and_merged_when_its_load_is_over() {
     for (at, node, fact) in facts.iter().take_while(|(at, ..)| Duration::from_nanos(*at) < over - secs(1)) {
         match fact {
             TraceEvent::BecameLeader { shard, .. } if *shard != ShardId::METADATA => _ = leaders.insert(*shard, *node),
-            TraceEvent::ShardFrozen { shard, .. } => panic!("{shard:?} is merged under its load, after {at} ns\n{report}"),
+            TraceEvent::ShardFrozen { shard, .. } => {
+                panic!("{shard:?} is merged under its load, after {at} ns\n{report}")
+            }
             _ => {}
         }
     }

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use super::keys::Config;
-use super::settings::{Origin, Settings};
-use super::units::{KB, is_loopback};
+use super::{
+    keys::Config,
+    settings::{Origin, Settings},
+    units::{KB, is_loopback},
+};
 
 /// The bytes that a request body may use in addition to its key and value, for the surrounding JSON and some escapes.
 const BODY_OVERHEAD_BYTES: usize = 64 * KB as usize;

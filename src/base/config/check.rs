@@ -1,8 +1,10 @@
 //! Validates constraints between configuration keys.
 
-use super::error::{ConfigError, Warning};
-use super::keys::{ClusterSettings, Config};
-use super::units::{MB, bare_address, format_size, is_wildcard, split_address};
+use super::{
+    error::{ConfigError, Warning},
+    keys::{ClusterSettings, Config},
+    units::{MB, bare_address, format_size, is_wildcard, split_address},
+};
 use crate::text::lookalike_hint;
 
 /// The bytes of a network frame that are reserved for epochs, headers and other messages. The rest is available for a
@@ -152,7 +154,12 @@ impl Config {
     }
 }
 
-fn service<'a>(bind_key: &'static str, bind: &'a str, advertise_key: &'static str, advertise: &'a str) -> ListenPort<'a> {
+fn service<'a>(
+    bind_key: &'static str,
+    bind: &'a str,
+    advertise_key: &'static str,
+    advertise: &'a str,
+) -> ListenPort<'a> {
     ListenPort { bind_key, bind, advertise_key, advertise }
 }
 

@@ -1,7 +1,6 @@
 //! The macro that generates the configuration structs, their parsing and `KEYS` from a single declaration of each key.
 
-use std::path::PathBuf;
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use ipnet::IpNet;
 
@@ -49,7 +48,7 @@ macro_rules! configuration {
             }
 
             impl $name {
-                pub(super) fn read(values: Values) -> Self {
+                pub(super) fn read(values: SettingLookup) -> Self {
                     Self {
                         $($field: field(values, $path),)*
                         $($($section: <$section_type>::read(values),)*)?
@@ -60,7 +59,7 @@ macro_rules! configuration {
         )*
 
         impl ClusterSettings {
-            fn read(values: Values) -> Self {
+            fn read(values: SettingLookup) -> Self {
                 Self { shard_capacity: DEFAULT_SHARD_CAPACITY, first_generation: 0, $($($($($c_field: field(values, $c_path),)?)*)?)* }
             }
         }

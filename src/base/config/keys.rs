@@ -1,15 +1,14 @@
 //! Declares every configuration key once. The structs, the user's reference and the default file derive from this.
 
-use std::collections::BTreeSet;
-use std::fmt;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::{collections::BTreeSet, fmt, path::PathBuf, time::Duration};
 
 use ipnet::IpNet;
 
-use super::declare::{SettingLookup, configuration, field};
-use super::kind::Kind;
-use super::units::{GB, KB, MB, TB, bare_address};
+use super::{
+    declare::{SettingLookup, configuration, field},
+    kind::Kind,
+    units::{GB, KB, MB, TB, bare_address},
+};
 
 const SECOND: u64 = 1000;
 const MINUTE: u64 = 60 * SECOND;

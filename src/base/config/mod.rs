@@ -40,12 +40,12 @@ pub use host::IMAGE_DATA_DIR;
 pub use keys::*;
 pub use kind::Kind;
 pub use overrides::has_data;
+use settings::{Origin, Settings};
 pub use sources::{LoadedConfig, SourcedValue, Sources};
 pub use units::{NotAUrl, host_port, parse_duration, parse_size, parse_user_duration};
 pub use variables::{IN_IMAGE, variables};
 
 use crate::text;
-use settings::{Origin, Settings};
 
 impl Config {
     /// Parses a configuration. `file_name` is used in errors and warnings.

@@ -37,8 +37,9 @@ mod tests {
         let text = "prophet.prophet-node = true\nprophet.replication.max-replicas = 1\nreplication.max-peer-down-time = \"30m\"";
         let mut config = Config::parse(text, "cube.toml").unwrap().0;
         let settings = ClusterSettings { leader_limit: 1, shard_capacity: 2048, ..Config::default().cluster };
-        let output =
-            |config: &Config| config.overruled_settings(&settings).iter().map(OverruledSetting::to_string).collect::<Vec<_>>();
+        let output = |config: &Config| {
+            config.overruled_settings(&settings).iter().map(OverruledSetting::to_string).collect::<Vec<_>>()
+        };
         let [one] = &output(&config)[..] else { panic!("{:?}", output(&config)) };
         for part in ["max-replicas = 1", "the cluster has 3", "matrixkv ctl config set max-replicas 1"] {
             assert!(one.contains(part), "{one}");

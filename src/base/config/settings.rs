@@ -1,15 +1,16 @@
 //! Parses TOML according to the list of known keys. An unknown key is an error, since it may be a misspelling of a key
 //! that protects the node.
 
-use std::collections::BTreeMap;
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use toml::{Table, Value};
 
-use super::declare::FromSetting;
-use super::error::{ConfigError, Warning, toml_error};
-use super::keys::{Fallback, KEYS, KeyInfo};
-use super::kind::{Kind, Setting};
+use super::{
+    declare::FromSetting,
+    error::{ConfigError, Warning, toml_error},
+    keys::{Fallback, KEYS, KeyInfo},
+    kind::{Kind, Setting},
+};
 use crate::text::lookalike_hint;
 
 /// The source of a value that is not a default.

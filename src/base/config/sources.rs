@@ -57,7 +57,8 @@ impl Sources {
     /// Reads and merges all sources, and validates the resulting configuration.
     pub fn load(&self) -> Result<LoadedConfig, ConfigError> {
         let is_in_image = self.variables.get(IN_IMAGE).is_some_and(|value| value == "true");
-        let default_files = [DEFAULT_FILE].into_iter().chain(is_in_image.then_some(CONTAINER_CONFIG_FILE)).map(PathBuf::from);
+        let default_files =
+            [DEFAULT_FILE].into_iter().chain(is_in_image.then_some(CONTAINER_CONFIG_FILE)).map(PathBuf::from);
         // A dangling symlink counts as present, since the user clearly meant that file to be read.
         let file = self.file.clone().or_else(|| default_files.into_iter().find(|path| path.symlink_metadata().is_ok()));
         let name = file.as_ref().map_or_else(|| "the configuration".into(), |path| path.display().to_string());

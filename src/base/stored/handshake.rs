@@ -48,7 +48,9 @@ impl HandshakeMessage {
                 _ if is_stray(call) => HandshakeMessage::Misdirected,
                 _ => HandshakeMessage::Challenge { version, is_awaited: call.0 < CHALLENGE_BIT },
             },
-            Body::Response { call, response: Response::RequesterDeclaredLost } if is_stray(call) => HandshakeMessage::Misdirected,
+            Body::Response { call, response: Response::RequesterDeclaredLost } if is_stray(call) => {
+                HandshakeMessage::Misdirected
+            }
             Body::Response { response: Response::RequesterDeclaredLost, .. } => HandshakeMessage::StoreRemoved,
             _ => return None,
         })

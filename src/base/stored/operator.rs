@@ -18,7 +18,16 @@ impl ReleasedEncoding for OperatorInfo {
 
     fn from_form((shard, kind, mut steps, done, reason, outcome, age_ms): Self::Form) -> Option<(Self, bool)> {
         let fields_follow = steps.pop_if(|last| last == FIELDS_FOLLOW).is_some();
-        let operator = OperatorInfo { shard, kind, steps, completed_steps: done, reason, outcome, age_ms, ..OperatorInfo::blank() };
+        let operator = OperatorInfo {
+            shard,
+            kind,
+            steps,
+            completed_steps: done,
+            reason,
+            outcome,
+            age_ms,
+            ..OperatorInfo::blank()
+        };
         Some((operator, fields_follow))
     }
 }

@@ -37,7 +37,7 @@ impl WriteId {
     pub(crate) fn from_hash(hash: [u8; 16]) -> WriteId {
         let is_reserved =
             [SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL, SPILLED, FIELDS_FOLLOW].contains(&hash);
-        WriteId::from_hash(if is_reserved { [0; 16] } else { hash }, Scope::AnyUser)
+        WriteId::with_scope(if is_reserved { [0; 16] } else { hash }, Scope::AnyUser)
     }
 }
 
@@ -110,7 +110,10 @@ impl<'de> Visitor<'de> for WriteIdVisitor {
             FIELDS_FOLLOW => next_element(&mut parts)?,
             hash => (hash, Scope::AnyUser, false, false),
         };
-        Ok(Form(WriteId { hash, scope, stores_txn_results: keeps_results, may_spill, ..WriteId::blank() }, first == FIELDS_FOLLOW))
+        Ok(Form(
+            WriteId { hash, scope, stores_txn_results: keeps_results, may_spill, ..WriteId::blank() },
+            first == FIELDS_FOLLOW,
+        ))
     }
 }
 
@@ -119,7 +122,7 @@ impl Serialize for RecentWrite {
         let write = match *self {
             RecentWrite::Id(id, result) => (id, result),
             RecentWrite::OverflowedToBucket => {
-                (WriteId::from_hash(SPILLED, Scope::AnyUser), ConditionResult { is_applied: false, version: None })
+                (WriteId::with_scope(SPILLED, Scope::AnyUser), ConditionResult { is_applied: false, version: None })
             }
         };
         write.serialize(serializer)

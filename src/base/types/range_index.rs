@@ -66,11 +66,15 @@ impl<W> RangeIndex<W> {
     /// Returns the watched ranges that overlap `range`, each with its watchers.
     pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a WatchedRange<W>> {
         let KeyRange { start, end } = range;
-        let prefixes =
-            self.prefix_counts_by_length.range(..=start.len()).filter_map(|(length, _)| self.by_common_prefix.get(&start[..*length]));
+        let prefixes = self
+            .prefix_counts_by_length
+            .range(..=start.len())
+            .filter_map(|(length, _)| self.by_common_prefix.get(&start[..*length]));
         let end = if end.is_empty() { Unbounded } else { Excluded(&end[..]) };
-        let inside =
-            self.by_common_prefix.range::<[u8], _>((Excluded(&start[..]), end)).map(|(_, watched_ranges)| watched_ranges);
+        let inside = self
+            .by_common_prefix
+            .range::<[u8], _>((Excluded(&start[..]), end))
+            .map(|(_, watched_ranges)| watched_ranges);
         prefixes.chain(inside).flatten().filter(|watched| watched.range.overlaps(range))
     }
 

@@ -23,7 +23,9 @@ impl ConsistentSnapshotId {
     /// Creates the id of a new consistent snapshot owned by `user`.
     pub fn new(random: u64, user: &str) -> ConsistentSnapshotId {
         let random = random & !ConsistentSnapshotId::OWNER_HASH_MASK;
-        ConsistentSnapshotId(random | (xxh3_64_with_seed(user.as_bytes(), random) & ConsistentSnapshotId::OWNER_HASH_MASK))
+        ConsistentSnapshotId(
+            random | (xxh3_64_with_seed(user.as_bytes(), random) & ConsistentSnapshotId::OWNER_HASH_MASK),
+        )
     }
 
     /// Returns whether `user` started this consistent snapshot.

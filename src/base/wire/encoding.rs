@@ -78,8 +78,12 @@ impl WriteForm<'_> {
         }
         let is_short = ttl == Ttl::Forever && detail <= WriteDetail::Version;
         match (Change::of(edit), when, detail) {
-            (Some(Change::Put(value)), When::Always, WriteDetail::AppliedOnly) if is_short => WriteForm::Set(Set(key, value)),
-            (Some(Change::Remove), When::Always, WriteDetail::AppliedOnly) if is_short => WriteForm::Delete(Delete(key)),
+            (Some(Change::Put(value)), When::Always, WriteDetail::AppliedOnly) if is_short => {
+                WriteForm::Set(Set(key, value))
+            }
+            (Some(Change::Remove), When::Always, WriteDetail::AppliedOnly) if is_short => {
+                WriteForm::Delete(Delete(key))
+            }
             (Some(change), ..) if is_short => WriteForm::Conditional(Conditional(key, when, change)),
             _ => WriteForm::Update(Update(key, when, Borrowed(edit), ttl, detail == WriteDetail::OldValue)),
         }
@@ -191,12 +195,18 @@ impl Op {
     #[inline]
     pub fn min_version(&self) -> ClusterVersion {
         match OpForm::of(self) {
-            OpForm::IdempotentWrite(Idempotent(.., id)) if id.has_idempotency_key_hash() => ClusterVersion::SAFE_DEFAULTS,
-            OpForm::Txn(op) => op.min_version(),
-            OpForm::Range(op) if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. } | RangeOp::CheckUnchanged(_)) => {
+            OpForm::IdempotentWrite(Idempotent(.., id)) if id.has_idempotency_key_hash() => {
                 ClusterVersion::SAFE_DEFAULTS
             }
-            OpForm::ScanWithTtls(..) | OpForm::ReverseScan(.., ScanDetail::ValuesWithTtls) => ClusterVersion::SAFE_DEFAULTS,
+            OpForm::Txn(op) => op.min_version(),
+            OpForm::Range(op)
+                if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. } | RangeOp::CheckUnchanged(_)) =>
+            {
+                ClusterVersion::SAFE_DEFAULTS
+            }
+            OpForm::ScanWithTtls(..) | OpForm::ReverseScan(.., ScanDetail::ValuesWithTtls) => {
+                ClusterVersion::SAFE_DEFAULTS
+            }
             OpForm::VerifiableScan(..) => ClusterVersion::SAFE_DEFAULTS,
             _ => ClusterVersion::OLDEST,
         }
@@ -272,7 +282,9 @@ impl OpForm<'_> {
             OpForm::Scan(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Values),
             OpForm::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
             OpForm::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
-            OpForm::ScanWithTtls(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::ValuesWithTtls),
+            OpForm::ScanWithTtls(range, rows_max, bytes_max) => {
+                scan(range, rows_max, bytes_max, ScanDetail::ValuesWithTtls)
+            }
             OpForm::Size(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::StoredBytes),
             OpForm::ReverseScan(range, rows_max, bytes_max, detail) => Op::Scan {
                 range: range.into_owned(),
@@ -341,7 +353,12 @@ impl ReplyForm<'_> {
     fn of(reply: &DataReply) -> ReplyForm<'_> {
         match reply {
             DataReply::Done(OpResult::Found(found, detail)) => ReplyForm::of_found(found.as_ref(), *detail),
-            DataReply::Done(OpResult::Written(Written { condition_result, numeric_result: number, old_value: old, detail })) => match detail {
+            DataReply::Done(OpResult::Written(Written {
+                condition_result,
+                numeric_result: number,
+                old_value: old,
+                detail,
+            })) => match detail {
                 WriteDetail::AppliedOnly => ReplyForm::Written,
                 WriteDetail::Version => ReplyForm::WrittenWithVersion(*condition_result),
                 WriteDetail::NumericResult | WriteDetail::OldValue => {
@@ -350,7 +367,13 @@ impl ReplyForm<'_> {
             },
             DataReply::Done(OpResult::Rows { rows, next }) => ReplyForm::Rows(Borrowed(rows), Borrowed(next)),
             DataReply::Done(OpResult::Counted { keys, next }) => ReplyForm::Counted(*keys, Borrowed(next)),
-            DataReply::Done(OpResult::Exported(ExportedPage { rows, end, next, ttls, ttl_base_unix_millis: stamp })) => {
+            DataReply::Done(OpResult::Exported(ExportedPage {
+                rows,
+                end,
+                next,
+                ttls,
+                ttl_base_unix_millis: stamp,
+            })) => {
                 let page = Page(Borrowed(rows), Borrowed(end), Borrowed(next));
                 match (ttls, stamp) {
                     (Some(ttls), Some(stamp)) => ReplyForm::ExportedWithTtlsAndTime(page, Borrowed(ttls), *stamp),
@@ -385,8 +408,11 @@ impl ReplyForm<'_> {
 
     fn into_reply(self) -> DataReply {
         let found = |found: Option<(u64, Option<u64>, Value)>, detail| {
-            let found =
-                found.map(|(version, millis_left, value)| FoundValue { value: value.into_owned(), version, millis_left });
+            let found = found.map(|(version, millis_left, value)| FoundValue {
+                value: value.into_owned(),
+                version,
+                millis_left,
+            });
             OpResult::Found(found, detail)
         };
         let exported = |Page(rows, end, next), ttls, stamp| {
@@ -409,7 +435,12 @@ impl ReplyForm<'_> {
             }
             ReplyForm::Updated(condition_result, old, number) => {
                 let detail = if old.is_some() { WriteDetail::OldValue } else { WriteDetail::NumericResult };
-                OpResult::Written(Written { condition_result, numeric_result: number, old_value: old.into_owned(), detail })
+                OpResult::Written(Written {
+                    condition_result,
+                    numeric_result: number,
+                    old_value: old.into_owned(),
+                    detail,
+                })
             }
             ReplyForm::Rows(rows, next) => OpResult::Rows { rows: rows.into_owned(), next: next.into_owned() },
             ReplyForm::Counted(keys, next) => OpResult::Counted { keys, next: next.into_owned() },
@@ -468,7 +499,8 @@ mod tests {
 
     #[test]
     fn request_encodings_match_released_builds() {
-        use {Ttl::*, WriteDetail::*};
+        use Ttl::*;
+        use WriteDetail::*;
         let read = |detail| Op::Read(Read { key: "k".into(), detail });
         let op = |when, edit, ttl, detail| Op::Write(write(when, edit, ttl, detail));
         let export = |view, wants_ttls| Op::Export { from: "k".into(), view, bytes_max: 9, wants_ttls };
@@ -517,7 +549,8 @@ mod tests {
 
     #[test]
     fn reply_encodings_match_released_builds() {
-        use {DataReply::Done, WriteDetail::*};
+        use DataReply::Done;
+        use WriteDetail::*;
         let found = |version, millis_left, detail| {
             Done(OpResult::Found(Some(FoundValue { value: "v".into(), version, millis_left }), detail))
         };
@@ -530,8 +563,15 @@ mod tests {
             }))
         };
         let rows = || vec![("k".into(), "v".into())];
-        let page =
-            |next, ttls| Done(OpResult::Exported(ExportedPage { rows: rows(), end: "z".into(), next, ttls, ttl_base_unix_millis: None }));
+        let page = |next, ttls| {
+            Done(OpResult::Exported(ExportedPage {
+                rows: rows(),
+                end: "z".into(),
+                next,
+                ttls,
+                ttl_base_unix_millis: None,
+            }))
+        };
         let replies: [(DataReply, &[u8]); 15] = [
             (found(0, None, ReadDetail::Value), b"\x00\x01\x01v"),
             (Done(OpResult::Found(None, ReadDetail::Value)), b"\x00\x00"),
@@ -554,7 +594,8 @@ mod tests {
 
     #[test]
     fn write_id_hash_matches_released_builds() {
-        let id = |edit| write(When::Version(7), edit, Ttl::Millis(9), WriteDetail::Version).with_deduplication_id(b"id").id;
+        let id =
+            |edit| write(When::Version(7), edit, Ttl::Millis(9), WriteDetail::Version).with_deduplication_id(b"id").id;
         let hash = |bytes: &[u8]| Some(WriteId::from_hash(xxh3_128(bytes).to_be_bytes()));
         assert_eq!(id(put()), hash(b"\x0b\x02id\x03\x07\x00\x01v\x02\x09"));
         assert_eq!(id(Edit::Remove), hash(b"\x0b\x02id\x03\x07\x01\x02\x09"));

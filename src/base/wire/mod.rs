@@ -40,11 +40,9 @@ mod validate;
 mod watch;
 mod write_id;
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
 pub use activity::{Activity, HotKey, SplitOrMergeCommand};
-pub use cluster_knowledge::{ClusterKnowledge, Inventory, ClusterPolicy};
+use bytes::Bytes;
+pub use cluster_knowledge::{ClusterKnowledge, ClusterPolicy, Inventory};
 pub(crate) use codec::strip_version;
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use condition::{NodeCondition, SlowCause, SlowStore};
@@ -62,20 +60,24 @@ pub use goodbye::Goodbye;
 pub use health::{Health, Problem, ProblemCode, ProphetHealthView, Severity};
 pub use health_report::{HealthNote, HealthReport, StoreHealthReport};
 pub use key::{
-    ConditionResult, FoundValue, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteDetail, Written,
+    ConditionResult, FoundValue, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteDetail,
+    Written,
 };
 pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
 pub use op_error::OpError;
-pub use program::{Change, KEYS_MAX, KeyUse, REDIS_TXN_KEYS_MAX, Program, ProgramResult, KeyEvaluationState, Step, StepResult, Test};
+pub use program::{
+    Change, KEYS_MAX, KeyEvaluationState, KeyUse, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step, StepResult, Test,
+};
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorCommand, OperatorInfo,
-    OperatorOutcome, OrphanedKeysServedElsewhere, ProphetRefusal, ProphetReply, ProphetRequest, Recovery, ShardHeartbeat,
-    ShardStep, StoreHeartbeat, StoreHeartbeatResponse,
+    OperatorOutcome, OrphanedKeysServedElsewhere, ProphetRefusal, ProphetReply, ProphetRequest, Recovery,
+    ShardHeartbeat, ShardStep, StoreHeartbeat, StoreHeartbeatResponse,
 };
 pub use range::{FrozenShard, RangeOp, RangeReply};
 pub use refusal::{BusyKey, Refusal, RefusalCause, StaleSequenceNumber};
-pub use replay::{StoredTxnResults, RetryRecord};
+pub use replay::{RetryRecord, StoredTxnResults};
 pub use restore::{RestoreLoss, RestorePlan, RestoreQuery, RestoreQueryReply, RestoreReport};
+use serde::{Deserialize, Serialize};
 pub use shared::ZeroCopyGuard;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 pub use telemetry::{EventKind, LoadSample, Record, RecordContent, RunId, RunInfo, TelemetryCursor, TelemetryPage};

@@ -351,8 +351,12 @@ mod tests {
         then: Vec<Step>,
     ) -> Result<(ProgramResult, BTreeMap<Bytes, Change>), OpError> {
         let a = Some(FoundValue { value: "1".into(), version: 3, millis_left: Some(5) });
-        let mut slots =
-            [("a", a), ("b", None)].map(|(key, found)| KeyEvaluationState { key: key.into(), found, next_version: 9, change: None });
+        let mut slots = [("a", a), ("b", None)].map(|(key, found)| KeyEvaluationState {
+            key: key.into(),
+            found,
+            next_version: 9,
+            change: None,
+        });
         let result =
             Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(&mut slots, 2 << 20)?;
         Ok((result, slots.into_iter().filter_map(|slot| Some((slot.key, slot.change?))).collect()))

@@ -4,16 +4,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::{
+    Activity, ClusterKnowledge, ClusterPolicy, Health, HotKey, MemberInfo, ProphetHealthView, RemovalNotice,
+    SplitOrMergeCommand, StoreInfo,
+};
 use crate::{
     config::ClusterSettings,
     types::{
         ClusterId, ClusterVersion, KeyRange, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId, User, UserEdit,
     },
-};
-
-use super::{
-    Activity, ClusterKnowledge, Health, HotKey, MemberInfo, ClusterPolicy, ProphetHealthView, RemovalNotice, SplitOrMergeCommand,
-    StoreInfo,
 };
 
 /// A store's heartbeat.

@@ -76,7 +76,9 @@ impl RangeOp {
     /// Returns the key by which the operation is routed.
     pub fn key(&self) -> &[u8] {
         match self {
-            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::CheckUnchanged(Span { range, .. }) => &range.start,
+            RangeOp::List { range, .. } | RangeOp::Delete(range) | RangeOp::CheckUnchanged(Span { range, .. }) => {
+                &range.start
+            }
             RangeOp::Merge(key) | RangeOp::Absorb { via: key, .. } | RangeOp::RaiseGeneration { key, .. } => key,
         }
     }

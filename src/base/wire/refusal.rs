@@ -59,7 +59,7 @@ pub enum RefusalCause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaleSequenceNumber {
     /// The lowest sequence number that the shard would have accepted.
-    pub StaleSequenceNumber: u64,
+    pub next: u64,
 }
 
 /// Details of a write that was rejected because the key temporarily cannot record its `Idempotency-Key`.
@@ -75,7 +75,7 @@ impl fmt::Display for StaleSequenceNumber {
             f,
             "client-session: this attempt changed nothing, since its number is acknowledged, expired or that of another \
              request; the next valid number is {}",
-            self.StaleSequenceNumber
+            self.next
         )
     }
 }

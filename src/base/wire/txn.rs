@@ -9,8 +9,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Change, ConditionResult, FoundValue, KEYS_MAX, KeyUse, Program, ProgramResult, StoredTxnResults, RetryRecord, KeyEvaluationState, Step, WriteId,
-    shared,
+    Change, ConditionResult, FoundValue, KEYS_MAX, KeyEvaluationState, KeyUse, Program, ProgramResult, RetryRecord,
+    Step, StoredTxnResults, WriteId, shared,
 };
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
@@ -180,7 +180,9 @@ impl TxnOp {
             TxnOp::Decide(_, keys) if keys.len() > KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
             // A write id that includes the hash of its `Idempotency-Key` requires `SAFE_DEFAULTS`. The ids in `Decide`
             // and `Settle` need no such check, since the transaction has already used the same id in `Lock`.
-            TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. }) if id.has_idempotency_key_hash() => {
+            TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. })
+                if id.has_idempotency_key_hash() =>
+            {
                 ClusterVersion::SAFE_DEFAULTS
             }
             _ => ClusterVersion::OLDEST,
@@ -204,9 +206,10 @@ impl TxnOp {
     /// Returns the key by which the operation is routed.
     pub fn key(&self) -> &[u8] {
         let first = match self {
-            TxnOp::Decide(owner, _) | TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) | TxnOp::Commit(owner, ..) => {
-                Some(&owner.primary)
-            }
+            TxnOp::Decide(owner, _)
+            | TxnOp::Resolve(owner)
+            | TxnOp::QueryOutcomeOrAbort(owner, _)
+            | TxnOp::Commit(owner, ..) => Some(&owner.primary),
             TxnOp::Run(program, _) | TxnOp::RunSteps(program) => program.referenced_keys().min(),
             _ => self.listed_key(0),
         };
@@ -221,7 +224,11 @@ impl TxnOp {
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(index).map(|(key, _)| key),
             TxnOp::SettleMany(keys) => keys.get(index).map(|(key, _)| key),
             TxnOp::RemovePrimaryLocks(primaries) => primaries.get(index).map(|(key, _)| key),
-            TxnOp::Run(..) | TxnOp::RunSteps(_) | TxnOp::Resolve(_) | TxnOp::QueryOutcomeOrAbort(..) | TxnOp::Commit(..) => None,
+            TxnOp::Run(..)
+            | TxnOp::RunSteps(_)
+            | TxnOp::Resolve(_)
+            | TxnOp::QueryOutcomeOrAbort(..)
+            | TxnOp::Commit(..) => None,
         }
     }
 

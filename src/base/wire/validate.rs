@@ -9,9 +9,9 @@ use bytes::Bytes;
 
 use super::{
     Activity, Body, ClusterKnowledge, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply, Forward, Forwarded,
-    JoinReply, KEYS_MAX, REDIS_TXN_KEYS_MAX, LeaderlessReplica, MemberInfo, Op, OperatorCommand, Poll, PollOutcome,
-    ProphetReply, ProphetRequest, RaftMessage, RangeOp, RemovalNotice, Request, Response, RestoreQueryReply, ShardHeartbeat,
-    ShardStep, StoreHeartbeatResponse, StoreInfo, TxnOp,
+    JoinReply, KEYS_MAX, LeaderlessReplica, MemberInfo, Op, OperatorCommand, Poll, PollOutcome, ProphetReply,
+    ProphetRequest, REDIS_TXN_KEYS_MAX, RaftMessage, RangeOp, RemovalNotice, Request, Response, RestoreQueryReply,
+    ShardHeartbeat, ShardStep, StoreHeartbeatResponse, StoreInfo, TxnOp,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 

@@ -76,7 +76,7 @@ impl WriteId {
     pub const BUCKET_BYTES: usize = BUCKET_INFIX.len() + BUCKET_DIGITS;
 
     #[inline]
-    pub(crate) fn from_hash(hash: [u8; 16], scope: Scope) -> WriteId {
+    pub(crate) fn with_scope(hash: [u8; 16], scope: Scope) -> WriteId {
         WriteId { hash, scope, ..WriteId::blank() }
     }
 
@@ -103,7 +103,10 @@ impl WriteId {
 
     /// Returns whether two ids belong to different requests with the same `Idempotency-Key`.
     pub fn conflicts_with(self, other: WriteId) -> bool {
-        self.has_idempotency_key_hash() && self.idempotency_key_hash == other.idempotency_key_hash && self.hash != other.hash && self.may_share_user(other)
+        self.has_idempotency_key_hash()
+            && self.idempotency_key_hash == other.idempotency_key_hash
+            && self.hash != other.hash
+            && self.may_share_user(other)
     }
 
     /// Returns whether the two ids have the same user, or at least one has no user.
@@ -131,7 +134,7 @@ impl WriteId {
     pub fn in_session(sequence: Sequence, request: &impl Serialize) -> WriteId {
         // Hash without the user: two nodes may disagree about a client's user, but a retry must get the same hash.
         let hash = xxh3_128(&encode(&(sequence.anonymous(), request))).to_be_bytes();
-        WriteId::from_hash(hash, Scope::Session(sequence))
+        WriteId::with_scope(hash, Scope::Session(sequence))
     }
 
     /// Sets whether the shard must store the results of the [`super::TxnOp::Run`] with this id, to return them to a
@@ -170,7 +173,7 @@ impl WriteId {
 
     /// Returns the key of the last overflow [bucket](Self::bucket) of `key`, in sort order.
     pub fn last_bucket(key: &[u8]) -> Bytes {
-        WriteId::from_hash([u8::MAX; 16], Scope::AnyUser).bucket(key)
+        WriteId::with_scope([u8::MAX; 16], Scope::AnyUser).bucket(key)
     }
 
     /// Returns the keys that a shard boundary at `position` would separate from some of their overflow buckets (extra

@@ -57,8 +57,8 @@ use matrixkv_base::backoff::Backoff;
 use self::marker::PERSISTENT_ERROR_COUNT;
 pub use self::{
     io::{
-        AbandonFilesPermit, Action, ClearMarker, DataDirReport, DataDirStatus, Event, Exit, FilePermit, QuarantineFiles,
-        RemoveQuarantined, UnquarantineFiles,
+        AbandonFilesPermit, Action, ClearMarker, DataDirReport, DataDirStatus, Event, Exit, FilePermit,
+        QuarantineFiles, RemoveQuarantined, UnquarantineFiles,
     },
     marker::{CorruptionMarker, FileFault},
     survey::ClusterSurvey,
@@ -238,7 +238,9 @@ impl DataDirLifecycle {
             }
             (DataDirState::ClearingMarker, Event::Done) => self.on_marker_cleared(local),
             (DataDirState::Leaving(cause, phase), event) => self.step_leaving(now, cause, phase, event),
-            (DataDirState::Abandoned, Event::Done) => Action::Exit(Exit::RestartToQuarantineFiles(self.error_message.clone())),
+            (DataDirState::Abandoned, Event::Done) => {
+                Action::Exit(Exit::RestartToQuarantineFiles(self.error_message.clone()))
+            }
             (DataDirState::Refilling(phase), event) => self.step_refilling(now, phase, event, local),
             (DataDirState::Removing, Event::Done) => self.keep_quarantined(UNKNOWN_CLUSTER_KEEP_REASON, local),
             (DataDirState::KeepingQuarantined, Event::Done) if local.has_quarantined_files => Action::WaitPollInterval,
@@ -536,7 +538,9 @@ impl DataDirLifecycle {
             {
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
-            (RedundancyCheckPhase::WaitingToRetry, Event::Done) => (RedundancyCheckPhase::Surveying, Action::SurveyCluster),
+            (RedundancyCheckPhase::WaitingToRetry, Event::Done) => {
+                (RedundancyCheckPhase::Surveying, Action::SurveyCluster)
+            }
             (RedundancyCheckPhase::Surveying, Event::Surveyed(survey))
                 if survey.are_quarantined_files_unneeded(local.is_short_of_space) =>
             {

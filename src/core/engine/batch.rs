@@ -191,11 +191,14 @@ impl Batch {
 
     /// Writes a row, or deletes it if `value` is `None`.
     pub(crate) fn write(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
-        let is_long = table == Table::Data && value.as_ref().is_some_and(|value| value.len() >= REFERENCED_ROW_BYTES_MIN);
+        let is_long =
+            table == Table::Data && value.as_ref().is_some_and(|value| value.len() >= REFERENCED_ROW_BYTES_MIN);
         let index = self.record_change(table, Key::new(key), value);
         if let Some(command) = self.command_end_in_entry.filter(|_| is_long) {
-            self.wal_reference_hints
-                .push((index, EntryPosition { bytes_after: command.bytes_after + self.command_bytes_after_part, ..command }));
+            self.wal_reference_hints.push((
+                index,
+                EntryPosition { bytes_after: command.bytes_after + self.command_bytes_after_part, ..command },
+            ));
         }
     }
 

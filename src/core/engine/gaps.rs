@@ -37,8 +37,8 @@ const GAPS_MAX: Threshold<usize> = threshold!("gaps", 1024);
 /// keeps the ids of recent writes to deduplicate retries.
 const TOMBSTONE_ROW_PREFIX: [u8; 2] = [2, 0];
 
-struct Gap {
-    DeletedKeyGap: KeyRange,
+struct DeletedKeyGap {
+    range: KeyRange,
     /// The sequence number of the last scan report that created or extended this range of deleted keys. The range with
     /// the lowest number is evicted first.
     last_report_number: u64,
@@ -51,7 +51,7 @@ struct GapReport(KeyRange, Weak<FlushedTables>);
 #[derive(Clone, Default)]
 pub(super) struct Gaps {
     /// The ranges that contain only deleted keys, sorted by key. They do not overlap, and none is unbounded.
-    known: Arc<Vec<Arc<Gap>>>,
+    known: Arc<Vec<Arc<DeletedKeyGap>>>,
     /// The number of ranges of deleted keys that scans have reported, and that have been merged into `known` so far.
     merged_report_count: u64,
     /// Ranges of deleted keys that scans have reported, and that are not yet merged into `known`. All clones share this
@@ -70,12 +70,12 @@ impl Gaps {
 
     /// Returns the indices in `known` of the gaps (ranges of deleted keys) that overlap `start..end`.
     fn overlapping_indices(&self, start: &[u8], end: &[u8]) -> std::ops::Range<usize> {
-        let first = self.known.partition_point(|gap| *gap.DeletedKeyGap.end <= *start);
-        first..first + self.known[first..].partition_point(|gap| end.is_empty() || *gap.DeletedKeyGap.start < *end)
+        let first = self.known.partition_point(|gap| *gap.range.end <= *start);
+        first..first + self.known[first..].partition_point(|gap| end.is_empty() || *gap.range.start < *end)
     }
 
     fn overlapping(&self, start: &[u8], end: &[u8]) -> impl DoubleEndedIterator<Item = &KeyRange> + use<'_> {
-        self.known[self.overlapping_indices(start, end)].iter().map(|gap| &gap.DeletedKeyGap)
+        self.known[self.overlapping_indices(start, end)].iter().map(|gap| &gap.range)
     }
 
     /// Returns the subranges of `start..end` that lie outside all gaps (ranges of deleted keys), in `order`. Each
@@ -88,8 +88,8 @@ impl Gaps {
     ) -> impl Iterator<Item = [&'a [u8]; 2]> {
         let gaps = &self.known[self.overlapping_indices(start, end)];
         let mut parts = (0..=gaps.len()).map(move |nth| {
-            let start = gaps[..nth].last().map_or(start, |before| &before.DeletedKeyGap.end);
-            (start, gaps.get(nth).map(|after| &after.DeletedKeyGap.start[..]))
+            let start = gaps[..nth].last().map_or(start, |before| &before.range.end);
+            (start, gaps.get(nth).map(|after| &after.range.start[..]))
         });
         std::iter::from_fn(move || order.next(&mut parts)).filter_map(move |(start, gap_start)| {
             probe!(Reads, gap_start.is_some(), "a scan seeks past deleted keys that remember write ids");
@@ -116,11 +116,13 @@ impl Gaps {
 
     /// Removes `key` from the gap (range of deleted keys) that contains it, if any, by splitting that gap.
     fn exclude_key(&mut self, key: &[u8]) {
-        let index = self.known.partition_point(|gap| *gap.DeletedKeyGap.end <= *key);
-        let Some(gap) = self.known.get(index).filter(|gap| gap.DeletedKeyGap.contains(key)).cloned() else { return };
+        let index = self.known.partition_point(|gap| *gap.range.end <= *key);
+        let Some(gap) = self.known.get(index).filter(|gap| gap.range.contains(key)).cloned() else { return };
         probe!(Reads, "a key is written again among deleted keys that scans seek past");
-        let parts = gap.DeletedKeyGap.subtract(vec![KeyRange::of_key(key)]);
-        let parts = parts.into_iter().map(|range| Arc::new(Gap { DeletedKeyGap: range, last_report_number: gap.last_report_number }));
+        let parts = gap.range.subtract(vec![KeyRange::of_key(key)]);
+        let parts = parts
+            .into_iter()
+            .map(|range| Arc::new(DeletedKeyGap { range, last_report_number: gap.last_report_number }));
         Arc::make_mut(&mut self.known).splice(index..=index, parts);
         self.evict_oldest();
     }
@@ -146,12 +148,14 @@ impl Gaps {
             let indices = self.overlapping_indices(&range.start, &range.end);
             let mut merged = range;
             for gap in &self.known[indices.clone()] {
-                merged.start = merged.start.min(gap.DeletedKeyGap.start.clone());
-                merged.end = merged.end.max(gap.DeletedKeyGap.end.clone());
+                merged.start = merged.start.min(gap.range.start.clone());
+                merged.end = merged.end.max(gap.range.end.clone());
             }
             self.merged_report_count += 1;
-            Arc::make_mut(&mut self.known)
-                .splice(indices, [Arc::new(Gap { DeletedKeyGap: merged, last_report_number: self.merged_report_count })]);
+            Arc::make_mut(&mut self.known).splice(
+                indices,
+                [Arc::new(DeletedKeyGap { range: merged, last_report_number: self.merged_report_count })],
+            );
             for KeyRange { start, end } in &unknown {
                 self.exclude_written_keys(layers, (Bound::Included(start), end_bound(end)));
             }

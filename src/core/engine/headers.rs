@@ -80,5 +80,7 @@ pub(super) fn read_with_header<T: FromStored>(
     if let Some(row) = header.summary().and_then(T::from_summary) {
         return Ok(Some(row));
     }
-    Ok(Some(stored(Table::Data, key)?.and_then(|row| header.replace_header_of(&row)).ok_or_else(corruption_error)?.into()))
+    Ok(Some(
+        stored(Table::Data, key)?.and_then(|row| header.replace_header_of(&row)).ok_or_else(corruption_error)?.into(),
+    ))
 }

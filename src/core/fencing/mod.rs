@@ -26,11 +26,11 @@ mod versions;
 
 use std::{collections::BTreeMap, time::Duration};
 
-pub use crate::stored::saved_versions::SavedVersions;
 pub use state::FenceReason;
 pub use versions::{append_version, contains_version};
 
 use self::state::FencingState;
+pub use crate::stored::saved_versions::SavedVersions;
 use crate::{
     log, planted,
     probe::probe,
@@ -315,7 +315,9 @@ impl Fencing {
                     decision.disposition = Disposition::Deliver;
                 }
             }
-            HandshakeMessage::StoreRemoved => peer.record_objection(FenceReason::RemovedOrDeclaredLost(self.incarnation)),
+            HandshakeMessage::StoreRemoved => {
+                peer.record_objection(FenceReason::RemovedOrDeclaredLost(self.incarnation))
+            }
             HandshakeMessage::Proof(version) if version == self.state.version(caller.node) => {
                 probe!(Fencing, "a restarted node proves that its folder continues the last one");
                 peer.proven_version = version;
@@ -351,14 +353,21 @@ impl Fencing {
             _ => IgnoreReason::HandshakeIncomplete,
         };
         if peer.waited() > IGNORED_PEER_REPORT_DELAY && peer.last_reported_reason.replace(reason) != Some(reason) {
-            probe!(Fencing, reason == IgnoreReason::RejectsOurDataDir, "a node ignores a witness that it would not admit");
+            probe!(
+                Fencing,
+                reason == IgnoreReason::RejectsOurDataDir,
+                "a node ignores a witness that it would not admit"
+            );
             decision.newly_ignored = Some(reason);
         }
     }
 
     fn challenge(&self, call: CallId, caller: &Caller, status: &CallerStatus) -> Body {
-        let response =
-            if status.is_removed_or_lost { Response::RequesterDeclaredLost } else { Response::DataDirVersion(self.state.version(caller.node)) };
+        let response = if status.is_removed_or_lost {
+            Response::RequesterDeclaredLost
+        } else {
+            Response::DataDirVersion(self.state.version(caller.node))
+        };
         Body::Response { call, response }
     }
 

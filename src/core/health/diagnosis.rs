@@ -306,7 +306,12 @@ impl Diagnosis {
         for ObservedShard { shard, has_leader, unhealthy_stores, failed_stores, .. } in self.shards.values() {
             let runs = |store| !failed_stores.contains(&store);
             let follows = |store| !unhealthy_stores.contains(&store);
-            shards.count_shard_by_replica_health(shard, *has_leader, |peer| runs(peer.store), |peer| follows(peer.store));
+            shards.count_shard_by_replica_health(
+                shard,
+                *has_leader,
+                |peer| runs(peer.store),
+                |peer| follows(peer.store),
+            );
             shard.peers.iter().for_each(|peer| *replicas.entry(peer.store).or_default() += 1);
         }
         let stores = self.poll.stores.iter().map(|(id, (info, _))| {

@@ -20,16 +20,15 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    types::{Peer, Shard, ShardId, StoreId},
-    wire::{Health, Problem, ProblemCode, Severity, StoreInfo, StoreState},
-};
-
 pub use self::{
     diagnosis::Diagnosis,
     outage_log::OutageLog,
     poll::{HealthPoll, MemberPollStatus, PollResponse},
     shards::UnavailableReason,
+};
+use crate::{
+    types::{Peer, Shard, ShardId, StoreId},
+    wire::{Health, Problem, ProblemCode, Severity, StoreInfo, StoreState},
 };
 
 /// Maximum number of names that a message lists before it summarises the rest.
@@ -734,7 +733,9 @@ mod tests {
             ProphetLeaderStatus::Unresponsive(None),
         );
         let new_data_dirs = [1, 2].map(StoreId).into();
-        let problems = cluster.health_with(PollFindings { stores_with_new_data_dir: new_data_dirs, ..PollFindings::default() }).problems;
+        let problems = cluster
+            .health_with(PollFindings { stores_with_new_data_dir: new_data_dirs, ..PollFindings::default() })
+            .problems;
         assert!(problems[0].remedy.contains("as damaged, `matrixkv ctl recover 1 2`"), "{problems:?}");
     }
 

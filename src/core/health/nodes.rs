@@ -106,8 +106,10 @@ impl HealthPoll {
                 let has_both = |observed| has_voter(observed, health_report.id) && has_voter(observed, other);
                 shards.values().chain(latest.values()).any(has_both)
             };
-            let others =
-                health_report.neighbour_reachability.iter().filter(|(other, is_heard)| !is_heard && self.has_responded(*other));
+            let others = health_report
+                .neighbour_reachability
+                .iter()
+                .filter(|(other, is_heard)| !is_heard && self.has_responded(*other));
             let others: Vec<_> =
                 others.filter(|(other, _)| shares(*other)).map(|(other, _)| self.store_name(*other)).collect();
             (!others.is_empty())

@@ -146,8 +146,14 @@ mod tests {
             let name = info.name.clone();
             let node = info.node;
             let (led_shards, leaderless, quarantined, neighbours) = Default::default();
-            let store =
-                Some(StoreHealthReport { id, led_shards, leaderless, quarantined, neighbour_reachability: neighbours, available: None });
+            let store = Some(StoreHealthReport {
+                id,
+                led_shards,
+                leaderless,
+                quarantined,
+                neighbour_reachability: neighbours,
+                available: None,
+            });
             let node = HealthReport { name, node, store, ..HealthReport::default() };
             (id, (info, PollResponse::Report(Box::new(node))))
         };

@@ -16,7 +16,8 @@ impl ObservedCluster {
             // heartbeat carries the disk capacity, so a nonzero capacity shows that the version is known.
             let has_old_data_dir =
                 store.info.data_dir_version < newest && store.info.capacity > 0 && !is_holding_back_upgrade(store);
-            store.info.newest_supported_version() < newest || store.responsiveness != Responsiveness::Responsive && has_old_data_dir
+            store.info.newest_supported_version() < newest
+                || store.responsiveness != Responsiveness::Responsive && has_old_data_dir
         };
         let older = self.stores.values().filter(is_behind).map(|store| store.info.id).collect();
         let behind = self.store_names(&older);

@@ -182,7 +182,9 @@ impl Cluster<'_> {
             // Count the space used since the previous heartbeat as free, so that a store sheds replicas one heartbeat
             // after it becomes full. Several disks may fill up together, and the delay lets the target stores report
             // that they are full too.
-            outgoing.chain([report.reclaimable.bytes, report.disk_usage_growth_bytes]).fold(available, u64::saturating_add)
+            outgoing
+                .chain([report.reclaimable.bytes, report.disk_usage_growth_bytes])
+                .fold(available, u64::saturating_add)
         };
         self.space_level_with_free(store, free) == SpaceLevel::Full
     }
@@ -267,7 +269,8 @@ impl Cluster<'_> {
         }
         let size = self.view.shard_size(shard.id);
         let ranked = eligible.into_iter().map(|store| {
-            let rank = (self.isolation_level(store, remaining_stores()), Reverse(self.space_level_after_add(store, size)));
+            let rank =
+                (self.isolation_level(store, remaining_stores()), Reverse(self.space_level_after_add(store, size)));
             (rank, self.load_score_after_add(store, self.replica_weight(size)), store)
         });
         let Some(((isolation, _), _, best)) =
@@ -279,8 +282,9 @@ impl Cluster<'_> {
                 join_reasons(&blocked.into_values().collect())
             )));
         };
-        let is_awaited =
-            |store| self.isolation_level(store, remaining_stores()) > isolation && self.is_temporarily_busy(shard, store);
+        let is_awaited = |store| {
+            self.isolation_level(store, remaining_stores()) > isolation && self.is_temporarily_busy(shard, store)
+        };
         match blocked.into_iter().find(|(store, _)| is_awaited(*store)) {
             Some((store, reason)) => {
                 Err(Rejection(format!("it waits for {store}, which keeps its replicas further apart: {reason}")))
@@ -354,8 +358,8 @@ impl Cluster<'_> {
         // After a restore, only the shards with the fewest voters may use full stores. Space may run out, so every
         // shard must get its second replica before any gets its third.
         let voters = shard.voters().count();
-        let is_rebuilding =
-            self.fewest_voters_during_restore.is_some_and(|fewest| voters <= fewest) && voters < self.settings.max_replicas;
+        let is_rebuilding = self.fewest_voters_during_restore.is_some_and(|fewest| voters <= fewest)
+            && voters < self.settings.max_replicas;
         planted!(RestoreOneReplica, let is_rebuilding = false);
         let fits = || {
             let needed = |report: &ReportedStore| needed_bytes(report, self.view.shard_size(shard.id));

@@ -20,7 +20,9 @@ impl Prophet {
             members: meta.members(),
             silent_members: self.group.status().silent,
             settings: meta.settings().clone(),
-            repairs_in_progress: self.has_enough_heartbeats().then(|| self.leader.view().operators.count(OperatorKind::Repair)),
+            repairs_in_progress: self
+                .has_enough_heartbeats()
+                .then(|| self.leader.view().operators.count(OperatorKind::Repair)),
             first_unrepairable_shard: self.first_unrepairable_shard(),
         }
     }

@@ -60,7 +60,8 @@ impl Prophet {
         let is_led = |order: &mut SplitOrMergeCommand| leader(order.shard).is_some_and(|leader| leader.store == store);
         for order in view.traffic.pending_splits.extract_if(.., is_led).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet orders a split by load");
-            let rate = self.leader.view().traffic.busy_shard_request_rates.get(&order.shard).copied().unwrap_or_default();
+            let rate =
+                self.leader.view().traffic.busy_shard_request_rates.get(&order.shard).copied().unwrap_or_default();
             self.record_decision(format!("{} is split by load: it receives {rate:.0} requests a second", order.shard));
             self.leader.view_mut().traffic.split_candidates.remove(&order.shard);
             orders.push(order);
@@ -90,7 +91,8 @@ impl Prophet {
         (traffic.busy_shard_request_rates, traffic.hot_keys, traffic.pending_splits) = Default::default();
         for (shard, keys) in rates {
             let rate: f64 = keys.values().sum();
-            let Some(heartbeat) = view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_SPLIT_LOAD_FRACTION) else {
+            let Some(heartbeat) = view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_SPLIT_LOAD_FRACTION)
+            else {
                 continue;
             };
             traffic.busy_shard_request_rates.insert(shard, rate);
@@ -106,7 +108,12 @@ impl Prophet {
             }));
             let version = heartbeat.route.shard.epoch.version;
             let choose = || {
-                median_split_key(&keys, rate).map(|key| SplitCandidate { key, epoch_version: version, chosen_at: now, hot_rounds: 0 })
+                median_split_key(&keys, rate).map(|key| SplitCandidate {
+                    key,
+                    epoch_version: version,
+                    chosen_at: now,
+                    hot_rounds: 0,
+                })
             };
             let earlier = was_hot.remove(&shard).filter(|candidate| candidate.epoch_version == version);
             let Some(mut candidate) = earlier.or_else(choose) else { continue };

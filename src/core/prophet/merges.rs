@@ -103,7 +103,11 @@ impl Prophet {
 
     pub(super) fn drop_shards(&mut self, merged: Vec<MergedShard>) {
         if !merged.is_empty() {
-            self.leader.view_mut().merges.pending_metadata_drops.extend(merged.iter().map(|(shard, _)| (*shard, self.now)));
+            self.leader
+                .view_mut()
+                .merges
+                .pending_metadata_drops
+                .extend(merged.iter().map(|(shard, _)| (*shard, self.now)));
             self.propose(PendingRequest::Internal, &Command::DropShards(merged));
         }
     }

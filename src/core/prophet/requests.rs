@@ -85,9 +85,9 @@ impl Prophet {
             }
             ProphetRequest::Explain(shard) => match self.explain(shard) {
                 Ok(lines) => ProphetReply::ShardExplanation(lines),
-                Err(reason) => {
-                    self.reason_to_await_heartbeat(shard).map_or(ProphetReply::Refused(reason.0), ProphetReply::RetryLater)
-                }
+                Err(reason) => self
+                    .reason_to_await_heartbeat(shard)
+                    .map_or(ProphetReply::Refused(reason.0), ProphetReply::RetryLater),
             },
             ProphetRequest::PutUser(user) => return self.put_user(ticket, user),
             ProphetRequest::RemoveUser(name) => return self.remove_user(ticket, name),
@@ -308,7 +308,11 @@ impl Prophet {
             target_data_dir_version: data_dir_version,
             settings,
         };
-        if served.is_empty() { ProphetReply::StoreHeartbeat(orders) } else { ProphetReply::StoreWithServedOrphans(orders, served) }
+        if served.is_empty() {
+            ProphetReply::StoreHeartbeat(orders)
+        } else {
+            ProphetReply::StoreWithServedOrphans(orders, served)
+        }
     }
 
     /// Returns the initial shards that `store` must create: those whose only replica belongs there, and that have not

@@ -87,7 +87,8 @@ impl SlowStoreDetector {
 
     pub fn slow_store(&self, store: StoreId, now: Instant) -> Option<SlowStore> {
         let Suspect { slowness: (cause, delays), last_exceeded_at, slow_since, .. } = *self.suspects.get(&store)?;
-        let doublings = self.slow_marking_history.get(&store).map_or(0, |(count, _)| PROBATION_DOUBLINGS_MAX.min(*count));
+        let doublings =
+            self.slow_marking_history.get(&store).map_or(0, |(count, _)| PROBATION_DOUBLINGS_MAX.min(*count));
         let probation = (PROBATION * (1 << doublings)).saturating_sub(now.since(last_exceeded_at));
         Some(SlowStore { store, cause, delays, slow_for: now.since(slow_since?), probation })
     }
@@ -100,7 +101,8 @@ impl SlowStoreDetector {
     fn stores_over_limit(&self, stores: &StorePreferences) -> BTreeMap<StoreId, Slowness> {
         let mut found = BTreeMap::new();
         for (nth, cause) in SlowCause::ALL.into_iter().enumerate() {
-            let delay = |store| self.reports.get(store).map_or(Duration::ZERO, |(report, _)| report.delay_by_cause[nth]);
+            let delay =
+                |store| self.reports.get(store).map_or(Duration::ZERO, |(report, _)| report.delay_by_cause[nth]);
             let mut median_delay = median(stores.iter().map(|(store, _)| delay(store)));
             if cause == SlowCause::Network {
                 // If most stores are listed in `avoid-leaders` and share one remote site, their short round trips set
@@ -162,8 +164,8 @@ impl SlowStoreDetector {
         let slow = self.slow_stores(now);
         if 2 * (slow.len() + 1) >= stores.len() {
             let mildest = slow.iter().map(|slow| slow.store).min_by_key(leader_latency);
-            let Some(mildest) =
-                mildest.filter(|mildest| leader_latency(mildest) * SLOW_STORE_REPLACEMENT_FACTOR < leader_latency(&worst))
+            let Some(mildest) = mildest
+                .filter(|mildest| leader_latency(mildest) * SLOW_STORE_REPLACEMENT_FACTOR < leader_latency(&worst))
             else {
                 return changes;
             };
@@ -198,9 +200,9 @@ fn median(delays: impl Iterator<Item = Duration>) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     use LeaderPreference::{Avoided, Neutral, SetByPreferLeaders};
+
+    use super::*;
 
     /// A test store: its leader preference, sync latency in ms, and round-trip time in ms.
     type Store = (LeaderPreference, u64, u64);
@@ -217,7 +219,10 @@ mod tests {
             *now = *now + Duration::from_secs(1);
             for ((store, _), (_, sync, round_trip)) in placed.iter().zip(stores) {
                 let delays = [0, *sync, *round_trip].map(Duration::from_millis);
-                detector.record_report(NodeCondition { store: *store, delay_by_cause: delays, has_corrupt_file: false }, *now);
+                detector.record_report(
+                    NodeCondition { store: *store, delay_by_cause: delays, has_corrupt_file: false },
+                    *now,
+                );
             }
             detector.evaluate(&placed, *now);
         }

@@ -190,7 +190,9 @@ impl Prophet {
                 machine.begin_restore(&plan, batch)?;
                 (plan.survivor, None)
             }
-            SoleMemberRecovery::NewGroupWritten(_) => unreachable!("the new group was opened earlier in this ready cycle"),
+            SoleMemberRecovery::NewGroupWritten(_) => {
+                unreachable!("the new group was opened earlier in this ready cycle")
+            }
         };
         machine.become_sole_member(&own, batch)?;
         probe!(Recovery, "a member of Prophet goes on alone after the majority is lost");

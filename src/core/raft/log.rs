@@ -335,7 +335,8 @@ impl Log {
         self.truncated_term = self.term(index).expect("the entry is in the log");
         for old in self.truncated + 1..=index {
             batch.write(Table::Log, &log_key_array(self.shard, old), None);
-            self.start_byte_offset = self.entry_metas.pop_front().map_or(self.start_byte_offset, |entry| entry.end_offset);
+            self.start_byte_offset =
+                self.entry_metas.pop_front().map_or(self.start_byte_offset, |entry| entry.end_offset);
         }
         self.truncated = index;
         self.evict_applied(index);

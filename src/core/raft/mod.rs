@@ -25,13 +25,11 @@ mod windows;
 
 use std::{fmt::Debug, time::Duration};
 
-use serde::{Serialize, de::DeserializeOwned};
-
-pub(crate) use group::PrefetchOutcome;
-pub(crate) use group::keeps_live_majority;
 pub use group::{Group, GroupReady, LogDivergence, Outgoing, SnapshotVerdict, Status, TimestampedEntry};
+pub(crate) use group::{PrefetchOutcome, keeps_live_majority};
 pub use log::unapplied_commands;
 pub use row::ApplyState;
+use serde::{Serialize, de::DeserializeOwned};
 pub(crate) use windows::{SEND_WINDOW_MIN, SendWindows};
 
 use crate::{

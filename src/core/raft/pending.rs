@@ -107,7 +107,9 @@ impl Reads {
     /// Returns whether the queued reads may be confirmed with messages between stores, bypassing raft-rs. They may not
     /// while any read depends on a ReadIndex round of raft-rs.
     pub fn can_confirm_directly(&self) -> bool {
-        self.allows_direct_confirmation && !self.needs_read_index_fallback && self.in_flight.values().all(|(_, tokens)| tokens.is_empty())
+        self.allows_direct_confirmation
+            && !self.needs_read_index_fallback
+            && self.in_flight.values().all(|(_, tokens)| tokens.is_empty())
     }
 
     /// Starts a round that confirms all queued reads with messages between stores, bypassing raft-rs. Returns the

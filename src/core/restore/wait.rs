@@ -120,8 +120,13 @@ impl RestoreWait {
 
     /// Returns the reports of the waiting stores that were neither removed nor declared lost.
     fn participants(&self) -> Vec<&RestoreReport> {
-        let gone: BTreeSet<_> =
-            self.merged_cluster_knowledge().stores.iter().filter(|store| store.state.is_gone()).map(|store| store.id).collect();
+        let gone: BTreeSet<_> = self
+            .merged_cluster_knowledge()
+            .stores
+            .iter()
+            .filter(|store| store.state.is_gone())
+            .map(|store| store.id)
+            .collect();
         self.reports().filter(|report| !gone.contains(&report.store.id)).collect()
     }
 
@@ -137,7 +142,11 @@ impl RestoreWait {
 
     /// Returns the stores that an administrator has declared lost for this restore.
     pub fn stores_declared_lost(&self) -> Vec<StoreInfo> {
-        self.merged_cluster_knowledge().stores.into_iter().filter(|store| self.own_report.stores_declared_lost.contains(&store.id)).collect()
+        self.merged_cluster_knowledge()
+            .stores
+            .into_iter()
+            .filter(|store| self.own_report.stores_declared_lost.contains(&store.id))
+            .collect()
     }
 
     /// Returns the key ranges that may lack writes from before the oldest volume snapshot. The result is empty while
@@ -186,7 +195,9 @@ impl RestoreWait {
         }
         // Wait until all participants agree on which stores are declared lost. A node that has not learned that yet
         // could still accept a different plan from one of the lost stores.
-        if let Some(report) = participants.iter().find(|report| report.stores_declared_lost != self.own_report.stores_declared_lost) {
+        if let Some(report) =
+            participants.iter().find(|report| report.stores_declared_lost != self.own_report.stores_declared_lost)
+        {
             return Err(Rejection(format!(
                 "{} has not learned yet which stores are given up",
                 report.store.full_name()
@@ -197,8 +208,9 @@ impl RestoreWait {
 
     /// Returns a message that explains why the node is still waiting, and what to do about it.
     pub fn wait_reason(&self) -> String {
-        let reason =
-            self.most_up_to_date_member().map_or_else(|reason| reason.0, |survivor| format!("{} is about to decide", survivor.name));
+        let reason = self
+            .most_up_to_date_member()
+            .map_or_else(|reason| reason.0, |survivor| format!("{} is about to decide", survivor.name));
         format!("the restore {:?} waits: {reason}", self.name)
     }
 
@@ -218,19 +230,26 @@ impl RestoreWait {
             }
         }
         self.stores_not_restoring = Some(not_waiting);
-        if let Some((_, plan)) = plans.into_iter().find(|(store, _)| !self.own_report.stores_declared_lost.contains(store)) {
+        if let Some((_, plan)) =
+            plans.into_iter().find(|(store, _)| !self.own_report.stores_declared_lost.contains(store))
+        {
             let is_own_run = |store: &StoreInfo| {
                 store.node == self.own_report.store.node && self.incarnations.contains(&store.incarnation)
             };
             let takes_part = plan.knowledge.stores.iter().any(|store| is_own_run(store) && !store.state.is_gone());
-            return Some(if takes_part { RestoreWaitOutcome::Participate(plan) } else { RestoreWaitOutcome::ClusterRestoredWithoutThisNode });
+            return Some(if takes_part {
+                RestoreWaitOutcome::Participate(plan)
+            } else {
+                RestoreWaitOutcome::ClusterRestoredWithoutThisNode
+            });
         }
         // Trust `NameAlreadyUsed` only from known stores. An unknown store may have been created with `restored` set
         // just after the plan was decided, and so have used the name without having the plan.
         if self.missing().iter().any(|store| used_by.contains(&store.id)) {
             return Some(RestoreWaitOutcome::ClusterRestoredWithoutThisNode);
         }
-        let survivor = self.most_up_to_date_member().ok().filter(|survivor| survivor.node == self.own_report.store.node)?;
+        let survivor =
+            self.most_up_to_date_member().ok().filter(|survivor| survivor.node == self.own_report.store.node)?;
         Some(RestoreWaitOutcome::Participate(Box::new(self.plan(survivor))))
     }
 
@@ -257,7 +276,8 @@ impl RestoreWait {
             newest_descriptors(participants.iter().flat_map(|report| &report.replicas)).into_iter().cloned().collect();
         let replicas = knowledge.shards.iter().flat_map(|shard| &shard.peers).map(|peer| peer.replica.0);
         let first_id =
-            self.reports().map(|report| report.last_allocated_id).chain(replicas).fold(knowledge.stamp(), u64::max) + IDS_SKIPPED_ON_RESTORE;
+            self.reports().map(|report| report.last_allocated_id).chain(replicas).fold(knowledge.stamp(), u64::max)
+                + IDS_SKIPPED_ON_RESTORE;
         for store in &mut knowledge.stores {
             store.restore_first_id = Some(first_id);
         }

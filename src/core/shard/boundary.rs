@@ -50,9 +50,12 @@ mod tests {
         let mut machine = KvMachine::empty(shard);
         let mut batch = Batch::new(engine.view());
         for (number, key) in (0_u64..).zip(["a", "a\0", "c"].into_iter().chain(["busy"; 100])) {
-            let mut write = Write::plain(key.into(), Edit::Put("v".into())).with_deduplication_id(&number.to_be_bytes());
+            let mut write =
+                Write::plain(key.into(), Edit::Put("v".into())).with_deduplication_id(&number.to_be_bytes());
             write.id = write.id.map(|id| id.with_overflow_allowed(true));
-            machine.write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut batch).unwrap();
+            machine
+                .write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut batch)
+                .unwrap();
         }
         engine.commit(batch).unwrap();
         (engine, machine)

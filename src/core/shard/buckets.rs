@@ -196,7 +196,11 @@ mod tests {
             let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put("v".into())) };
             let mut write = put.with_deduplication_id(&number.to_be_bytes());
             write.id = write.id.map(|id| id.with_overflow_allowed(may_spill));
-            match self.machine.write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut self.batch).unwrap() {
+            match self
+                .machine
+                .write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut self.batch)
+                .unwrap()
+            {
                 Reply::Written(written, ..) => Ok(written.condition_result.version.unwrap()),
                 Reply::KeyIsBusy(reason) => Err(reason),
                 other => panic!("{other:?}"),
@@ -211,7 +215,11 @@ mod tests {
             let put = Write { detail: WriteDetail::Version, ..Write::plain("k".into(), Edit::Put(value.into())) };
             let mut write = put.with_idempotency_key(&number.to_be_bytes());
             write.id = write.id.map(|id| id.with_overflow_allowed(true));
-            match self.machine.write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut self.batch).unwrap() {
+            match self
+                .machine
+                .write(write, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut self.batch)
+                .unwrap()
+            {
                 Reply::Written(written, ..) => written.condition_result.version,
                 Reply::IdempotencyKeyReused => None,
                 other => panic!("{other:?}"),

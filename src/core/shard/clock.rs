@@ -22,7 +22,8 @@ impl KvMachine {
         if ends_outage {
             clock.outage_millis += time.saturating_sub(self.time);
         }
-        clock.wall_clock_offset_lower_bound = clock.wall_clock_offset_lower_bound.max(wall.map(|wall| offset(wall.earliest, time)));
+        clock.wall_clock_offset_lower_bound =
+            clock.wall_clock_offset_lower_bound.max(wall.map(|wall| offset(wall.earliest, time)));
         clock.latest_wall_clock_offset = wall.map(|wall| offset(wall.latest, time));
         if let Some(wall) = wall {
             let lowest = offset(wall.earliest, time);
@@ -37,7 +38,9 @@ impl KvMachine {
     /// Returns whether the replicated offsets between shard time and Unix time are still accurate, given that the
     /// voters' clocks show `wall` at shard time `time`.
     pub(crate) fn wall_clock_offsets_match(&self, time: u64, wall: WallTime) -> bool {
-        let Some(ClockState { wall_clock_offset_lower_bound: Some(low), latest_wall_clock_offset: Some(high), .. }) = self.clock else {
+        let Some(ClockState { wall_clock_offset_lower_bound: Some(low), latest_wall_clock_offset: Some(high), .. }) =
+            self.clock
+        else {
             return false;
         };
         offset(wall.earliest, time) <= low + OFFSET_TOLERANCE_MILLIS
@@ -102,7 +105,8 @@ impl KvMachine {
     pub(super) fn absorb_clock(&mut self, right: &KvMachine) {
         if let Some(clock) = &mut self.clock {
             let low = right.clock.and_then(|clock| clock.wall_clock_offset_lower_bound);
-            clock.wall_clock_offset_lower_bound = clock.wall_clock_offset_lower_bound.max(low.map(|low| low + offset(right.time, self.time)));
+            clock.wall_clock_offset_lower_bound =
+                clock.wall_clock_offset_lower_bound.max(low.map(|low| low + offset(right.time, self.time)));
         }
     }
 

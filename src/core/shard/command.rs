@@ -189,7 +189,7 @@ pub enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnCommandResult {
     /// The response to the sender of the command.
-    pub TxnCommandResult: TxnReply,
+    pub response: TxnReply,
     /// The keys whose locks the command released.
     pub released_keys: Vec<Bytes>,
     /// The written or released keys whose rows contain something that expires, each with the expiry in shard time.

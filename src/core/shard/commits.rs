@@ -78,7 +78,8 @@ impl RecentCommits {
             return;
         }
         while let Some(oldest) = self.bitmaps.front()
-            && (self.bitmaps.len() >= BITMAPS_MAX.get() || time.saturating_sub(oldest.last_commit_time) > RETENTION_MILLIS)
+            && (self.bitmaps.len() >= BITMAPS_MAX.get()
+                || time.saturating_sub(oldest.last_commit_time) > RETENTION_MILLIS)
         {
             self.mark_untracked_up_to(oldest.revision);
             self.bitmaps.pop_front();

@@ -10,7 +10,7 @@ use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, ShardId},
     wire::{
         FrozenShard, TxnOp,
-        encoding::{Conditional, Delete, WriteForm, Idempotent, Set, Update},
+        encoding::{Conditional, Delete, Idempotent, Set, Update, WriteForm},
     },
 };
 
@@ -105,9 +105,10 @@ impl LoggedCommand<'_> {
                 WriteForm::Update(form).into_write(),
                 ProposalContext { epoch_version, value_bytes_max, time },
             ),
-            LoggedCommand::IdempotentWrite { epoch_version, form, time } => {
-                Command::Write(WriteForm::Idempotent(form).into_write(), ProposalContext { time, ..plain(epoch_version) })
-            }
+            LoggedCommand::IdempotentWrite { epoch_version, form, time } => Command::Write(
+                WriteForm::Idempotent(form).into_write(),
+                ProposalContext { time, ..plain(epoch_version) },
+            ),
             LoggedCommand::ChangePeer { conf_ver, peer } => Command::ChangePeer { conf_ver, peer },
             LoggedCommand::RemovePeer { conf_ver, replica } => Command::RemovePeer { conf_ver, replica },
             LoggedCommand::PrepareSplit { epoch_version, key, shard } => {

@@ -364,8 +364,8 @@ pub(crate) enum CurrentValue {
 
 /// The state of a key in a point-in-time snapshot, whose reader cannot wait for a lock to be released or an expired
 /// value to be removed.
-pub(crate) struct PinnedValue {
-    pub PointInTimeValue: Option<VersionedValue>,
+pub(crate) struct PointInTimeValue {
+    pub content: Option<VersionedValue>,
     /// The transaction that may have committed a newer value, and the version that it has reserved.
     pub writer: Option<(LockOwner, u64)>,
 }
@@ -440,11 +440,11 @@ impl GuardedRow {
     /// Returns the key's state for a consistent snapshot or an export. A value is omitted if its TTL and grace period
     /// ran out before the latest timestamp in the log. No later leader's clock is behind that timestamp, so no later
     /// read can return the value either. A locked value is kept, since its transaction may renew the TTL.
-    pub fn into_point_in_time_value(self) -> PinnedValue {
+    pub fn into_point_in_time_value(self) -> PointInTimeValue {
         let overdue = self.last_applied_timestamp.saturating_sub(EXPIRY_GRACE_MILLIS);
         let is_overdue = self.row.lock.is_none() && self.expiry_before(overdue).is_some();
         let writer = self.row.write_lock().map(|(owner, version)| (owner.clone(), version));
-        PinnedValue { PointInTimeValue: self.row.content.filter(|_| !is_overdue), writer }
+        PointInTimeValue { content: self.row.content.filter(|_| !is_overdue), writer }
     }
 
     /// Returns the key's state for a transaction that reads without taking locks. If the key is write-locked or

@@ -332,7 +332,9 @@ impl KvMachine {
     ) -> ShardStats {
         let bytes = new.encode();
         let is_locked = new.lock.is_some();
-        if new.content.as_ref().map(|content| content.version) != old.state.version && cause != ChangeCause::RangeTombstoneSweep {
+        if new.content.as_ref().map(|content| content.version) != old.state.version
+            && cause != ChangeCause::RangeTombstoneSweep
+        {
             self.emit_watch_event(&key, new.content.as_ref().zip(bytes.as_ref()), cause);
         }
         let stats =

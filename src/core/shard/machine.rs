@@ -102,7 +102,9 @@ impl Machine for KvMachine {
             Command::Write(write, _) => row_access_of_write(write),
             // These commands may rewrite whole rows. For example, dropping an expired write id from a row's header
             // rewrites the unchanged value too.
-            Command::Expire { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => RowAccess::CopiesOldValue,
+            Command::Expire { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => {
+                RowAccess::CopiesOldValue
+            }
             Command::Absorb { .. } => RowAccess::ImportsShardRows,
             Command::Txn(op, _) if op.may_amplify_bytes() => RowAccess::CopiesOldValue,
             // All other transaction commands enforce their own limit on the bytes of rows that they rewrite, see

@@ -44,7 +44,7 @@ mod write;
 pub(crate) use boundary::valid_split_key;
 pub use command::{Command, ProposalContext, Reply, TxnCommandResult};
 pub use corruption::{rebuild_row_with_header, row_header_bytes, version_of_corrupt_value};
-pub(crate) use guard::{CurrentValue, EXPIRY_GRACE_MILLIS, GuardedRow, LinearizableReadBounds, PinnedValue};
+pub(crate) use guard::{CurrentValue, EXPIRY_GRACE_MILLIS, GuardedRow, LinearizableReadBounds, PointInTimeValue};
 pub use guard::{NotOwned, ShardView};
 pub(crate) use header::RowHeader;
 pub use kv::{Event, KvMachine, PreparedSplit};

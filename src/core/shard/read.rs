@@ -97,7 +97,7 @@ pub(crate) fn export(
     let mut rows = Vec::new();
     let scanned =
         shard.scan(&KeyRange { start: from.to_vec(), end: Vec::new() }, Order::Ascending, bytes_max, |key, row| {
-            if let Some(content) = row.into_point_in_time_value().PointInTimeValue {
+            if let Some(content) = row.into_point_in_time_value().content {
                 content.expiry.into_iter().for_each(|expiry| on_expiry(rows.len(), expiry));
                 rows.push((key.clone(), content.value));
             }

@@ -47,7 +47,9 @@ impl Entry {
     fn overflow_bucket_selector(&self) -> Option<BucketSelector> {
         match self.write {
             RecentWrite::OverflowedToBucket => Some(BucketSelector::Hash),
-            RecentWrite::Id(id, _) if id.has_idempotency_key_hash() && id.may_use_overflow_bucket() => Some(BucketSelector::IdempotencyKey),
+            RecentWrite::Id(id, _) if id.has_idempotency_key_hash() && id.may_use_overflow_bucket() => {
+                Some(BucketSelector::IdempotencyKey)
+            }
             RecentWrite::Id(..) => None,
         }
     }
@@ -149,7 +151,9 @@ mod tests {
     #[test]
     fn write_id_is_kept_for_ten_minutes_and_never_evicted() {
         let mut writes = RecentWrites::default();
-        let id = |number: usize| Write::plain("key".into(), Edit::Remove).with_deduplication_id(&number.to_be_bytes()).id.unwrap();
+        let id = |number: usize| {
+            Write::plain("key".into(), Edit::Remove).with_deduplication_id(&number.to_be_bytes()).id.unwrap()
+        };
         let result = |version| ConditionResult { is_applied: true, version: Some(version) };
         (0..WRITES_MAX).for_each(|number| writes.add(id(number), result(number as u64), number as u64));
         assert_eq!(writes.millis_until_room(300), Some(RETENTION_MILLIS - 299));

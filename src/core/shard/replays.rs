@@ -56,13 +56,13 @@ fn bounds(shard: ShardId, first: &ReplayKey, last: &ReplayKey) -> [Vec<u8>; 2] {
 
 /// The results of one transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct StoredTxnResults {
+struct TimedTxnResults {
     /// The shard's service time (its clock minus outages) when the transaction committed.
     time: u64,
     replay: StoredTxnResults,
 }
 
-impl StoredTxnResults {
+impl TimedTxnResults {
     /// Returns the approximate size in bytes, including the entry's key and time.
     fn bytes(&self) -> u64 {
         self.replay.bytes() as u64 + 40
@@ -79,7 +79,7 @@ impl StoredTxnResults {
 
 /// All stored transaction results of a shard in one in-memory table, for pruning, splits, merges and raft snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ReplayTable(BTreeMap<ReplayKey, StoredTxnResults>);
+pub(super) struct ReplayTable(BTreeMap<ReplayKey, TimedTxnResults>);
 
 impl ReplayTable {
     pub fn is_empty(&self) -> bool {
@@ -120,7 +120,13 @@ impl ReplaySummary {
 
     /// Returns the stored results of transaction `id`, which the shard has recorded as executed. `None` if they are not
     /// retained.
-    pub fn find(&self, shard: ShardId, id: WriteId, time: u64, batch: &Batch) -> Result<Option<StoredTxnResults>, EngineError> {
+    pub fn find(
+        &self,
+        shard: ShardId,
+        id: WriteId,
+        time: u64,
+        batch: &Batch,
+    ) -> Result<Option<StoredTxnResults>, EngineError> {
         if self.bytes == 0 {
             return Ok(None);
         }
@@ -158,7 +164,7 @@ impl ReplaySummary {
         time: u64,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        self.put(shard, &replay_key(id.bytes(), user_of(id)), Some(StoredTxnResults { time, replay }), batch)?;
+        self.put(shard, &replay_key(id.bytes(), user_of(id)), Some(TimedTxnResults { time, replay }), batch)?;
         if self.bytes > STORED_RESULTS_BYTES_MAX.get() || time >= self.pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
             self.prune(shard, time, batch)?;
         }
@@ -180,7 +186,7 @@ impl ReplaySummary {
         probe!(Retries, "a merge carries the results of transactions");
         let own = self.load(shard, batch)?;
         for (entry_key, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
-            let entry = StoredTxnResults { time: entry.time.saturating_add(time).saturating_sub(from), ..entry };
+            let entry = TimedTxnResults { time: entry.time.saturating_add(time).saturating_sub(from), ..entry };
             // If both merged shards have a result under this write id, keep the newer one. An earlier split copied the
             // results to both halves, and one half may have reused the id since.
             if own.0.get(&entry_key).is_none_or(|own| own.time < entry.time) {
@@ -193,7 +199,7 @@ impl ReplaySummary {
     /// Returns whether the size and checksum in this summary match `table`.
     pub fn matches_table(&self, table: &ReplayTable) -> bool {
         let hash = table.0.iter().map(|(entry_key, entry)| entry.hash(entry_key)).fold(0, u64::wrapping_add);
-        hash == self.hash && table.0.values().map(StoredTxnResults::bytes).sum::<u64>() == self.bytes
+        hash == self.hash && table.0.values().map(TimedTxnResults::bytes).sum::<u64>() == self.bytes
     }
 
     /// Reads all of the shard's stored results, and verifies them against this summary.
@@ -228,12 +234,16 @@ impl ReplaySummary {
     /// Drops expired results. If the table is over budget, also evicts down to three quarters of it, which amortizes
     /// pruning over many transactions.
     fn prune(&mut self, shard: ShardId, time: u64, batch: &mut Batch) -> Result<(), EngineError> {
-        let bytes_kept = if self.bytes > STORED_RESULTS_BYTES_MAX.get() { STORED_RESULTS_BYTES_MAX.get() / 4 * 3 } else { self.bytes };
+        let bytes_kept = if self.bytes > STORED_RESULTS_BYTES_MAX.get() {
+            STORED_RESULTS_BYTES_MAX.get() / 4 * 3
+        } else {
+            self.bytes
+        };
         probe!(Retries, bytes_kept < self.bytes, "a shard drops results to stay within its budget");
         let mut entries = Vec::from_iter(self.load(shard, batch)?.0);
         // Evict by size times age, so that a few long results do not displace short ones, such as counters or fencing
         // tokens.
-        let cost = |entry: &StoredTxnResults| entry.bytes().saturating_mul(time.saturating_sub(entry.time) + 1);
+        let cost = |entry: &TimedTxnResults| entry.bytes().saturating_mul(time.saturating_sub(entry.time) + 1);
         entries.sort_by_key(|(_, entry)| Reverse((entry.is_expired(time), cost(entry))));
         for (entry_key, entry) in entries {
             if entry.is_expired(time) || self.bytes > bytes_kept {
@@ -241,7 +251,11 @@ impl ReplaySummary {
             }
         }
         self.pruned_at = time;
-        assert!(self.bytes <= STORED_RESULTS_BYTES_MAX.get(), "transaction results still take {} bytes after pruning", self.bytes);
+        assert!(
+            self.bytes <= STORED_RESULTS_BYTES_MAX.get(),
+            "transaction results still take {} bytes after pruning",
+            self.bytes
+        );
         Ok(())
     }
 
@@ -249,16 +263,17 @@ impl ReplaySummary {
         &mut self,
         shard: ShardId,
         entry_key: &ReplayKey,
-        new: Option<StoredTxnResults>,
+        new: Option<TimedTxnResults>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let key = key(shard, entry_key);
-        let old: Option<StoredTxnResults> = batch.get(Table::Meta, &key)?.map(|row| decode(&row)).transpose()?;
+        let old: Option<TimedTxnResults> = batch.get(Table::Meta, &key)?.map(|row| decode(&row)).transpose()?;
         if old == new {
             return Ok(());
         }
-        let size_and_hash =
-            |entry: &Option<StoredTxnResults>| entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.hash(entry_key)));
+        let size_and_hash = |entry: &Option<TimedTxnResults>| {
+            entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.hash(entry_key)))
+        };
         let ((old_bytes, old_hash), (new_bytes, new_hash)) = (size_and_hash(&old), size_and_hash(&new));
         self.bytes = self.bytes + new_bytes - old_bytes;
         self.hash = self.hash.wrapping_add(new_hash).wrapping_sub(old_hash);

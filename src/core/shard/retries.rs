@@ -31,7 +31,11 @@ impl KvMachine {
     }
 
     /// Returns the stored results of a transaction whose `id` was found by [`Self::find_earlier_attempt`].
-    pub(super) fn find_earlier_results(&self, id: WriteId, batch: &Batch) -> Result<Option<StoredTxnResults>, EngineError> {
+    pub(super) fn find_earlier_results(
+        &self,
+        id: WriteId,
+        batch: &Batch,
+    ) -> Result<Option<StoredTxnResults>, EngineError> {
         let replay = self.replays.find(self.shard.id, id, self.time_excluding_outages(), batch)?;
         probe!(Retries, replay.is_some(), "the retry of a transaction gets its results");
         Ok(replay)
@@ -49,7 +53,8 @@ impl KvMachine {
         let shard = self.shard.id;
         let mut acknowledged = None;
         if let Some(sequence) = id.sequence() {
-            acknowledged = self.sessions.record(shard, sequence, (id.bytes(), result), self.time_excluding_outages(), batch)?;
+            acknowledged =
+                self.sessions.record(shard, sequence, (id.bytes(), result), self.time_excluding_outages(), batch)?;
         }
         planted!(ForgetResults, let replay = None);
         if let Some(hash) = acknowledged {

@@ -26,8 +26,8 @@ use crate::{
     threshold::{Threshold, threshold},
     types::ChangeCause,
     wire::{
-        Change, ConditionResult, Effect, FoundValue, LockOwner, LockRequest, ObservedKey, Program, ProgramResult, StoredTxnResults,
-        RetryRecord, Settlements, KeyEvaluationState, Ttl, TxnId, TxnOp, TxnReply, WriteId, encoded_bytes,
+        Change, ConditionResult, Effect, FoundValue, KeyEvaluationState, LockOwner, LockRequest, ObservedKey, Program,
+        ProgramResult, RetryRecord, Settlements, StoredTxnResults, Ttl, TxnId, TxnOp, TxnReply, WriteId, encoded_bytes,
     },
 };
 
@@ -108,7 +108,9 @@ impl KvMachine {
             }
             TxnOp::Resolve(owner) => Ok(applier.resolve(owner)?),
             TxnOp::QueryOutcomeOrAbort(owner, revision) => Ok(applier.resolve_txn_outcome(owner, revision)?),
-            TxnOp::RemovePrimaryLocks(primaries) => Ok(TxnReply::KeysSettled(applier.settle(&primaries, |id| (*id, None))?)),
+            TxnOp::RemovePrimaryLocks(primaries) => {
+                Ok(TxnReply::KeysSettled(applier.settle(&primaries, |id| (*id, None))?))
+            }
             TxnOp::Read(_) | TxnOp::ReadWithTime(_) => {
                 Err(Reply::Invalid("a read cannot be applied as a raft command".into()))
             }
@@ -117,7 +119,7 @@ impl KvMachine {
         self.txn_bytes_read_in_entry += bytes_read;
         Ok(outcome.map_or_else(
             |reply| reply,
-            |response| Reply::Transacted(Box::new(TxnCommandResult { TxnCommandResult: response, released_keys, expiries })),
+            |response| Reply::Transacted(Box::new(TxnCommandResult { response, released_keys, expiries })),
         ))
     }
 }
@@ -232,17 +234,20 @@ impl TxnApplier<'_> {
         let own_slots = slots.drain(before.len()..before.len() + rows.len());
         let bytes_after = program.encoded_bytes_after_writes(evaluated.conditions_held, &keys);
         let locked_bytes = locked.iter().map(encoded_bytes).sum::<usize>();
-        for ((loaded, later_bytes), KeyEvaluationState { change, .. }) in rows.iter_mut().zip(bytes_after).zip(own_slots) {
+        for ((loaded, later_bytes), KeyEvaluationState { change, .. }) in
+            rows.iter_mut().zip(bytes_after).zip(own_slots)
+        {
             let own_id = id.filter(|(_, id_key)| *id_key == loaded.key).map(|(id, _)| id);
             if change.is_some() || own_id.is_some_and(WriteId::is_stored_in_key_row) {
-                let retry_record =
-                    own_id.map_or(RetryRecord::Nothing, |id| RetryRecord::ConditionOutcome(id, evaluated.conditions_held));
+                let retry_record = own_id
+                    .map_or(RetryRecord::Nothing, |id| RetryRecord::ConditionOutcome(id, evaluated.conditions_held));
                 self.batch.set_source_command_part(later_bytes + locked_bytes + self.remaining_step_bytes);
                 self.write(loaded, Some(Effect { reserved_version: version, change, retry_record }))?;
             }
         }
-        let settlement =
-            |KeyEvaluationState { key, next_version, change, .. }| (key, change.map(|change| Effect::of(next_version, change)));
+        let settlement = |KeyEvaluationState { key, next_version, change, .. }| {
+            (key, change.map(|change| Effect::of(next_version, change)))
+        };
         Ok(Ok(if locked.is_empty() {
             TxnReply::Evaluated(evaluated)
         } else {
@@ -436,7 +441,12 @@ impl TxnApplier<'_> {
                 && let Some((id, is_done)) = retry_record.id_and_branch_taken()
             {
                 let replay = retry_record.replay().cloned();
-                self.machine.record_attempt(id, ConditionResult { is_applied: is_done, version: None }, replay, self.batch)?;
+                self.machine.record_attempt(
+                    id,
+                    ConditionResult { is_applied: is_done, version: None },
+                    replay,
+                    self.batch,
+                )?;
             }
             self.release(loaded, reserved)?;
         }
@@ -521,7 +531,8 @@ fn apply_effect(
     }
     row.writes.remove_expired(service_time);
     if let Some((id, is_done)) = retry_record.id_and_branch_taken().filter(|(id, _)| id.is_stored_in_key_row()) {
-        let result = ConditionResult { is_applied: is_done, version: row.content.as_ref().map(|content| content.version) };
+        let result =
+            ConditionResult { is_applied: is_done, version: row.content.as_ref().map(|content| content.version) };
         buckets::record_write_id(&mut row.writes, bucket, id, result, service_time);
     }
 }

@@ -96,7 +96,8 @@ impl LoadMeter {
         let mut samples = std::mem::take(&mut self.samples);
         (self.window_start, self.sample_interval, self.next_sample) = (Some(cx.now), 1, 0);
         let split_load = cx.config.settings.split_load as f64;
-        if split_load == 0.0 || ((requests * LOAD_REPORT_THRESHOLD_DIVISOR) as f64) < split_load * window.as_secs_f64() {
+        if split_load == 0.0 || ((requests * LOAD_REPORT_THRESHOLD_DIVISOR) as f64) < split_load * window.as_secs_f64()
+        {
             samples.clear();
         }
         let idle_shards = self.idle_shards(replicas, cx);
@@ -165,7 +166,13 @@ mod tests {
         let owner = LockOwner { id, primary: "cou!txn.1.1.1".into() };
         let lock = |keys: &[Bytes]| {
             let keys = keys.iter().map(|key| (key.clone(), KeyUse::UPDATE)).collect();
-            TxnOp::Lock(LockRequest { owner: owner.clone(), keys, waits_on_conflict: false, write_id: None, may_use_more_disk: true })
+            TxnOp::Lock(LockRequest {
+                owner: owner.clone(),
+                keys,
+                waits_on_conflict: false,
+                write_id: None,
+                may_use_more_disk: true,
+            })
         };
         let program =
             Program { then: vec![Step::Get("order".into()), Step::Get("count".into())], ..Program::default() };

@@ -37,7 +37,10 @@ impl Store {
                 self.cx.dirty_shards.insert(*shard);
             }
         }
-        self.peers.read_confirmations.incoming.extend(confirmations.into_iter().map(|confirmation| (store, confirmation)));
+        self.peers
+            .read_confirmations
+            .incoming
+            .extend(confirmations.into_iter().map(|confirmation| (store, confirmation)));
     }
 
     /// Responds to the queued confirmation requests, and passes the queued responses to their raft groups.

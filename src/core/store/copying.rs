@@ -47,7 +47,8 @@ impl Store {
         self.can_sweep_garbage() && is_free(BackgroundWork::Garbage)
             || self.jobs.incoming_snapshots.has_rows_to_copy()
             || self.jobs.incoming_snapshots.has_stale_rows() && is_free(BackgroundWork::StaleStagedRows)
-            || !self.replicas.in_state(StateKind::Installing).is_empty() && is_free(BackgroundWork::SnapshotInstallations)
+            || !self.replicas.in_state(StateKind::Installing).is_empty()
+                && is_free(BackgroundWork::SnapshotInstallations)
     }
 
     /// Pauses or resumes background work on incoming snapshots and garbage. Returns whether any such work is now held
@@ -61,7 +62,10 @@ impl Store {
     /// Returns whether the next ready cycle will write snapshot rows or delete garbage while clients are using this
     /// store.
     pub fn is_copying_under_load(&self) -> bool {
-        let has_work = || self.has_rows_to_copy() || self.cx.proposal_tokens.shards_awaiting_outcome(Proposer::TombstoneSweep).next().is_some();
+        let has_work = || {
+            self.has_rows_to_copy()
+                || self.cx.proposal_tokens.shards_awaiting_outcome(Proposer::TombstoneSweep).next().is_some()
+        };
         !self.jobs.copy_pacer.is_paused
             && self.cx.now.since(self.jobs.copy_pacer.last_client_activity) < CLIENT_ACTIVITY_WINDOW
             && has_work()

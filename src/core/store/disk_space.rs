@@ -106,7 +106,8 @@ impl DiskSpace {
     /// Returns whether pinned views retain disk space that client writes will soon need.
     fn should_release_views(&self, reserve: u64) -> bool {
         let part = reserve / PINNED_SPACE_RESERVE_DIVISOR;
-        let views_retain_much = self.reusable_file_bytes > self.reusable_bytes_before_pinning + part.min(PINNED_BYTES_MAX.get());
+        let views_retain_much =
+            self.reusable_file_bytes > self.reusable_bytes_before_pinning + part.min(PINNED_BYTES_MAX.get());
         self.capacity > 0 && self.available < reserve + 2 * part && views_retain_much
     }
 }
@@ -154,7 +155,9 @@ impl Store {
         if self.fullness() >= refused_from {
             return Err(Refusal::disk_full(self.cx.id, self.disk.space.available, self.cx.config.disk_reserve));
         }
-        if let Some(store) = self.peers.with_full_disk.store_blocking_quorum(shard, refused_from, &self.peers.liveness.lost) {
+        if let Some(store) =
+            self.peers.with_full_disk.store_blocking_quorum(shard, refused_from, &self.peers.liveness.lost)
+        {
             probe!(DiskSpace, "a leader refuses a write since the disks of its followers are full");
             return Err(Refusal::follower_disk_full(store, shard.id));
         }
@@ -187,7 +190,8 @@ impl Store {
         let has_views =
             self.jobs.consistent_snapshots.len() + self.jobs.exports.len() + self.jobs.outgoing_snapshots.len() > 0;
         space.reusable_file_bytes = bytes;
-        space.reusable_bytes_before_pinning = if has_views { space.reusable_bytes_before_pinning.min(bytes) } else { bytes };
+        space.reusable_bytes_before_pinning =
+            if has_views { space.reusable_bytes_before_pinning.min(bytes) } else { bytes };
         self.update_disk_state();
     }
 

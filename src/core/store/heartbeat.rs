@@ -38,7 +38,8 @@ impl Store {
     pub(super) fn tick(&mut self, now: Instant) {
         self.check_counters();
         self.tick_peer_stores();
-        for expired in self.jobs.outgoing_snapshots.tick(&mut self.replicas, &self.cx.config, &self.peers.send_windows) {
+        for expired in self.jobs.outgoing_snapshots.tick(&mut self.replicas, &self.cx.config, &self.peers.send_windows)
+        {
             self.end_snapshot(expired, false);
         }
         self.tick_readers();
@@ -206,7 +207,8 @@ impl Store {
         }
         let include_quiesced = now >= self.reports.timers.quiesced_shard_heartbeat;
         if include_quiesced {
-            self.reports.timers.quiesced_shard_heartbeat = now + self.shard_heartbeat_interval() * QUIESCED_INTERVAL_FACTOR;
+            self.reports.timers.quiesced_shard_heartbeat =
+                now + self.shard_heartbeat_interval() * QUIESCED_INTERVAL_FACTOR;
         }
         let mut heartbeats = Vec::new();
         for (_, OpenReplica { group, last_heartbeat }) in self.replicas.all_active() {
@@ -225,15 +227,17 @@ impl Store {
             let Some(epoch) = group.machine().map(|machine| machine.shard().epoch) else { continue };
             let Status { term, caught_up, .. } = group.status();
             let summary = (term, epoch, caught_up);
-            let is_due =
-                all || include_quiesced || last_heartbeat.as_ref().is_none_or(|announced| announced.term_epoch_and_caught_up != summary);
+            let is_due = all
+                || include_quiesced
+                || last_heartbeat.as_ref().is_none_or(|announced| announced.term_epoch_and_caught_up != summary);
             if is_due {
                 heartbeats.extend(heartbeat(group));
             }
             // Record the shard as quiesced, which makes its heartbeats less frequent, only if a heartbeat is being sent
             // in that state. A shard may wake, change and quiesce again between two periodic heartbeats, and Prophet
             // still needs its new size.
-            *last_heartbeat = Some(LastHeartbeat { term_epoch_and_caught_up: summary, is_quiesced: is_quiesced && is_due });
+            *last_heartbeat =
+                Some(LastHeartbeat { term_epoch_and_caught_up: summary, is_quiesced: is_quiesced && is_due });
         }
         // Send the message even without heartbeats, to poll Prophet for orders.
         let is_due = now >= self.reports.timers.next_order_poll_at || now < self.reports.timers.poll_every_tick_until;

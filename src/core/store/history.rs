@@ -160,7 +160,10 @@ impl History {
             let raise = |floor: &mut u64| *floor = change.revision.max(*floor);
             raise(self.floor_revision_at(&change.key));
             if let ChangeKind::DeleteRange(_) = change.kind {
-                self.complete_after_by_range.iter_mut().filter(|(start, _)| **start > *change.key).for_each(|(_, floor)| raise(floor));
+                self.complete_after_by_range
+                    .iter_mut()
+                    .filter(|(start, _)| **start > *change.key)
+                    .for_each(|(_, floor)| raise(floor));
             }
         }
         if self.changes.capacity() > 4 * self.changes.len() + 4 {
@@ -210,7 +213,10 @@ impl History {
 
     /// Asserts that `floors` is sorted by start key. `shard` is only used in the panic message.
     pub fn check_invariants(&self, shard: ShardId) {
-        invariant!(self.complete_after_by_range.is_sorted_by_key(|(start, _)| start), "{shard}: history floors are not sorted by key");
+        invariant!(
+            self.complete_after_by_range.is_sorted_by_key(|(start, _)| start),
+            "{shard}: history floors are not sorted by key"
+        );
     }
 }
 

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     StoreConfig,
-    history::{AppendedChanges, RevisionAndBytes, Histories, History},
+    history::{AppendedChanges, Histories, History, RevisionAndBytes},
     lifecycle::replica::Replicas,
 };
 use crate::{

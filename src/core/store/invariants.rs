@@ -40,7 +40,9 @@ impl Store {
         let queued = self.replicas.iter().flat_map(Replica::queued_requests);
         let parked = queued.chain(self.jobs.consistent_snapshots.paused_writes());
         self.cx.waiting.check_invariants(parked.chain(self.disk.throttle.writes()).collect());
-        for shard in self.cx.proposal_tokens.shards().chain(self.cx.waiting.in_raft_groups().map(|request| request.shard)) {
+        for shard in
+            self.cx.proposal_tokens.shards().chain(self.cx.waiting.in_raft_groups().map(|request| request.shard))
+        {
             invariant!(
                 self.replicas.group(shard).is_some(),
                 "{shard}: request is pending on a raft group that no longer exists"

@@ -13,8 +13,9 @@ use crate::{
     wire::{
         Activity, Confirmation, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply,
         DataRequest, DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongLock, MembershipQuery,
-        OperatorCommand, OrphanedKeysServedElsewhere, Poll, RaftMessage, RangeReply, RemovalNotice, RepairState, ShardHeartbeat,
-        SnapshotAck, SnapshotChunk, SpanUpdate, SplitOrMergeCommand, StoreHealthReport, StoreHeartbeatResponse,
+        OperatorCommand, OrphanedKeysServedElsewhere, Poll, RaftMessage, RangeReply, RemovalNotice, RepairState,
+        ShardHeartbeat, SnapshotAck, SnapshotChunk, SpanUpdate, SplitOrMergeCommand, StoreHealthReport,
+        StoreHeartbeatResponse,
     },
 };
 

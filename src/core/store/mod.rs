@@ -70,7 +70,9 @@ pub use ticket::Ticket;
 
 use self::{
     activity::LoadMeter,
-    change::{absorb::Absorptions, last_copies::LastCopyChecks, merge::Merges, recover::QuorumLossRecoveries, split::Splits},
+    change::{
+        absorb::Absorptions, last_copies::LastCopyChecks, merge::Merges, recover::QuorumLossRecoveries, split::Splits,
+    },
     context::Context,
     copying::CopyPacer,
     history_budget::HistoryBudget,

@@ -76,7 +76,9 @@ impl Store {
             Input::RemovedByProphet(removal) => self.on_removal(removal, None),
             Input::OrphanedKeysServed(served) => self.cx.keys.orphans_served_elsewhere.extend(served),
             Input::StoreAlive { store, without, wall_clock } => self.on_alive_message(store, without, wall_clock),
-            Input::Fullness(store, fullness) => self.peers.with_full_disk.record(store, fullness, self.peers.liveness.ticks),
+            Input::Fullness(store, fullness) => {
+                self.peers.with_full_disk.record(store, fullness, self.peers.liveness.ticks)
+            }
             Input::LeadershipConfirmations { store, confirmations } => self.queue_confirmations(store, confirmations),
             Input::Read(result) => self.on_read_result(*result),
             Input::ConsistentSnapshot(ticket, snapshot_id, step) => {
@@ -282,7 +284,11 @@ impl Store {
 
         // 5. Send raft snapshots and exports. This follows phase 4, which starts new snapshots, and serves client
         //    reads, which have priority over exports for the response memory.
-        let failed = self.jobs.outgoing_snapshots.read_and_send_chunks(&self.cx.config, &mut self.jobs.readers, &mut self.cx.out)?;
+        let failed = self.jobs.outgoing_snapshots.read_and_send_chunks(
+            &self.cx.config,
+            &mut self.jobs.readers,
+            &mut self.cx.out,
+        )?;
         self.quarantine_all(failed);
         while self.may_read_page()
             && let Some((export, pinned)) = self.jobs.exports.next_page_request()
@@ -517,7 +523,9 @@ impl Store {
 
     /// Notifies the store that all batches up to and including number `batch` are durable.
     pub fn synced(&mut self, batch: u64) {
-        while let Some((_, shard, last)) = self.cycle.unsynced_leader_appends.pop_front_if(|(number, ..)| *number <= batch) {
+        while let Some((_, shard, last)) =
+            self.cycle.unsynced_leader_appends.pop_front_if(|(number, ..)| *number <= batch)
+        {
             if self.with_group(shard, |group| group.on_synced(last)) == Some(true) {
                 self.cx.dirty_shards.insert(shard);
             }

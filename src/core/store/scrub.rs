@@ -53,7 +53,8 @@ impl StoredReplica {
         if let Some(replica) = StoredReplica::read(view, shard)? {
             return Ok(replica.applied);
         }
-        let is_merged = view.get(Table::Tombstone, &group_key(shard))?.is_some() && Self::shard_containing_key(view, key)?.is_some();
+        let is_merged = view.get(Table::Tombstone, &group_key(shard))?.is_some()
+            && Self::shard_containing_key(view, key)?.is_some();
         Ok(if is_merged { u64::MAX } else { 0 })
     }
 
@@ -141,7 +142,13 @@ impl Scrub {
         let all = stored_replicas(view)?;
         let bytes_total = all.iter().map(|replica| replica.stats.bytes).sum();
         let replicas = all.len();
-        Ok(Scrub { next_key: Some(from), remaining_tables: (tables, Vec::new()), bytes_total, replicas, ..Scrub::for_tables() })
+        Ok(Scrub {
+            next_key: Some(from),
+            remaining_tables: (tables, Vec::new()),
+            bytes_total,
+            replicas,
+            ..Scrub::for_tables()
+        })
     }
 
     /// Adds the [`incoming_snapshot_ranges`] of `view` to the scrub. Otherwise, a snapshot that finishes after the

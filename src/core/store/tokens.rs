@@ -75,11 +75,12 @@ mod tests {
     #[test]
     fn proposer_is_returned_once_unless_replica_is_gone() {
         let mut tokens = Tokens::default();
-        let [split, lost, _] = [(1, Proposer::Split), (2, Proposer::TombstoneSweep), (3, Proposer::TombstoneSweep)].map(|(shard, by)| {
-            let token = tokens.issue();
-            tokens.assign(token, ShardId(shard), by);
-            token
-        });
+        let [split, lost, _] = [(1, Proposer::Split), (2, Proposer::TombstoneSweep), (3, Proposer::TombstoneSweep)]
+            .map(|(shard, by)| {
+                let token = tokens.issue();
+                tokens.assign(token, ShardId(shard), by);
+                token
+            });
         tokens.remove_shard(ShardId(2));
         assert!(tokens.shards_awaiting_outcome(Proposer::TombstoneSweep).eq([ShardId(3)]));
         assert_eq!(tokens.take(split), Some((ShardId(1), Proposer::Split)));

@@ -13,20 +13,20 @@ const FAST_READS_UNTIL_CACHED: u32 = 64;
 
 /// Estimates from read latencies whether one file is in the page cache.
 #[derive(Debug, Default)]
-pub(super) struct CacheGuess {
-    PageCacheEstimator: AtomicBool,
+pub(super) struct PageCacheEstimator {
+    is_enabled: AtomicBool,
     /// The number of fast reads still needed before the file counts as cached.
     fast_reads_needed: AtomicU32,
 }
 
-impl CacheGuess {
+impl PageCacheEstimator {
     pub fn is_enabled(&self) -> bool {
-        self.PageCacheEstimator.load(Relaxed)
+        self.is_enabled.load(Relaxed)
     }
 
     /// Enables latency-based guessing, once the file system turns out not to support non-blocking reads.
     pub fn enable(&self) {
-        self.PageCacheEstimator.store(true, Relaxed);
+        self.is_enabled.store(true, Relaxed);
     }
 
     pub fn is_cold(&self) -> bool {
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn a_slow_read_makes_the_file_cold_until_many_were_quick() {
-        let guess = CacheGuess::default();
+        let guess = PageCacheEstimator::default();
         let micros = Duration::from_micros;
         guess.record_latency(1 << 20, micros(500));
         assert!(!guess.is_cold(), "a large read is slow even from the page cache");

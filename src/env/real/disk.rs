@@ -11,7 +11,7 @@ use std::{
 use matrixkv_base::log;
 use rustix::io::Errno;
 
-use super::{cache_guess::CacheGuess, os};
+use super::{cache_guess::PageCacheEstimator, os};
 use crate::{Disk, File, Lock, ReadFault, Space};
 
 /// The maximum size in bytes of one write system call. Linux sizes each page cache folio by the first write to it, up
@@ -49,7 +49,7 @@ impl RealDisk {
 pub struct RealFile {
     file: fs::File,
     path: PathBuf,
-    cache: CacheGuess,
+    cache: PageCacheEstimator,
 }
 
 /// An exclusive file lock. The operating system releases it when the file is closed or the process dies.
@@ -270,7 +270,7 @@ impl File for RealFile {
 
 pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<RealFile> {
     let file = options.open(path).map_err(|error| path_error("open", path, error))?;
-    Ok(RealFile { file, path: path.to_owned(), cache: CacheGuess::default() })
+    Ok(RealFile { file, path: path.to_owned(), cache: PageCacheEstimator::default() })
 }
 
 fn entry_name(entry: &fs::DirEntry) -> io::Result<String> {

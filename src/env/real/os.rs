@@ -151,7 +151,7 @@ mod portable {
     }
 
     /// Returns false, since the no-copy-on-write file attribute exists only on Linux's btrfs.
-    pub fn lacks_no_copy_on_write(_: &File) -> Result<bool> {
+    pub fn is_btrfs_copy_on_write(_: &File) -> Result<bool> {
         Ok(false)
     }
 

@@ -55,8 +55,12 @@ impl ReadOnlyDisk {
         }
         let base_file = open(OpenOptions::new().read(true), path)?;
         let len = base_file.len()?;
-        let content =
-            Arc::new(Mutex::new(FileOverlay { base: Some(base_file), visible_base_file_len: len, len, pages: BTreeMap::new() }));
+        let content = Arc::new(Mutex::new(FileOverlay {
+            base: Some(base_file),
+            visible_base_file_len: len,
+            len,
+            pages: BTreeMap::new(),
+        }));
         files.insert(path.to_owned(), Some(content.clone()));
         Ok(content)
     }

@@ -122,8 +122,12 @@ impl Connection {
         };
         let handshake_result =
             within(&shared.env, HELLO_TIMEOUT, handshake).await.unwrap_or_else(|| Err(timeout_error()));
-        if let Err(end @ ConnectionEnd::ClosedByProtocol(Some(peer), CloseReason::RejectPeer(link::LinkRefusal::Cluster { .. }))) =
-            &handshake_result
+        if let Err(
+            end @ ConnectionEnd::ClosedByProtocol(
+                Some(peer),
+                CloseReason::RejectPeer(link::LinkRefusal::Cluster { .. }),
+            ),
+        ) = &handshake_result
             && channels == [Channel::Member]
             && lock(&shared.cluster_to_inspect).take_if(|cluster| *cluster == peer.cluster).is_some()
         {

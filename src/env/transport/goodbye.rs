@@ -93,7 +93,10 @@ impl WriteTracker {
     /// Returns the writes that this side has sent.
     pub fn sent(&self) -> SentWrites {
         let state = lock(&self.0);
-        SentWrites { recent: state.sent.iter().map(|(_, call)| *call).collect(), highest_evicted_call: state.highest_evicted_call_id }
+        SentWrites {
+            recent: state.sent.iter().map(|(_, call)| *call).collect(),
+            highest_evicted_call: state.highest_evicted_call_id,
+        }
     }
 
     /// Returns the call ids of the sent writes that the peer did not accept, according to its goodbye.

@@ -368,7 +368,15 @@ struct ExpectedCluster {
 
 impl ExpectedCluster {
     fn from_prophet(health_view: ProphetHealthView) -> ExpectedCluster {
-        let ProphetHealthView { routes, stores, members, silent_members, settings, repairs_in_progress: repairs, first_unrepairable_shard: blocked } = health_view;
+        let ProphetHealthView {
+            routes,
+            stores,
+            members,
+            silent_members,
+            settings,
+            repairs_in_progress: repairs,
+            first_unrepairable_shard: blocked,
+        } = health_view;
         let leader =
             repairs.map_or(ProphetLeaderStatus::WarmingUp, |repairs| ProphetLeaderStatus::Active { repairs, blocked });
         ExpectedCluster { leader, settings: Some(settings), routes, stores, members, silent_members }

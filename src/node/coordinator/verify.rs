@@ -169,7 +169,8 @@ impl Verifier {
             let deadline = self.router.env().now() + COMPARISON_TIMEOUT;
             loop {
                 let mut poll = Vec::new();
-                let (replies, voters) = join(self.broadcast_disk_request(DiskRequest::ReplicaHashes), self.voters()).await;
+                let (replies, voters) =
+                    join(self.broadcast_disk_request(DiskRequest::ReplicaHashes), self.voters()).await;
                 // Stop if a store did not respond. Polling again only helps lagging replicas, and would wait for the
                 // same timeout again.
                 let is_last = replies.iter().any(|(_, reply)| reply.is_none());

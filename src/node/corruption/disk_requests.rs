@@ -73,7 +73,8 @@ impl DiskRequestHandler {
     /// repairs.
     pub fn respond(&self, ticket: u64, mut reply: DiskReply) {
         if let DiskReply::Report(report) = &mut reply {
-            let DiskReport { store, is_dropping_raft_entries: drops_entries, stalled_shards, .. } = std::mem::take(&mut **report);
+            let DiskReport { store, is_dropping_raft_entries: drops_entries, stalled_shards, .. } =
+                std::mem::take(&mut **report);
             let mut own = self.disk_state.report().clone();
             // Report an unrepaired corrupt block only if no verification (a full-speed scrub) is in progress. A running
             // verification will check that block again.
@@ -83,7 +84,8 @@ impl DiskRequestHandler {
             // Also consult the engine's count of corrupt values. The count in `own` comes from the repair task, which
             // may not have seen the most recently found ones yet.
             let corrupt_values = own.corrupt_values.max(self.context.engine.corrupt_value_count() as u64);
-            **report = DiskReport { store, is_dropping_raft_entries: drops_entries, stalled_shards, corrupt_values, ..own };
+            **report =
+                DiskReport { store, is_dropping_raft_entries: drops_entries, stalled_shards, corrupt_values, ..own };
         }
         self.store.respond(ticket, Response::Disk(reply));
     }

@@ -151,7 +151,9 @@ impl DataDirKeeper {
         match self.lifecycle.step(self.env.now(), event, &self.status) {
             Action::Exit(Exit::DiskError(reason)) => Err(NodeError::Disk(reason)),
             Action::Exit(Exit::Restart(reason)) => Err(NodeError::Corrupt { reason, is_abandoned: false }),
-            Action::Exit(Exit::RestartToQuarantineFiles(reason)) => Err(NodeError::Corrupt { reason, is_abandoned: true }),
+            Action::Exit(Exit::RestartToQuarantineFiles(reason)) => {
+                Err(NodeError::Corrupt { reason, is_abandoned: true })
+            }
             action => Ok(action),
         }
     }
@@ -264,12 +266,13 @@ pub(crate) fn corruption_event(
     disk_state: &DiskState,
     error: NodeError,
 ) -> Result<Event, NodeError> {
-    let (fault, FailedRead { message, is_zeroed, shard }) = match (error, disk_state.first_engine_error(&context.engine)) {
-        (NodeError::BadFile(fault, read), _) => (fault, read),
-        // Use the engine's first error, because other tasks see only that redb has already failed.
-        (NodeError::Disk(_), Some(EngineError::CorruptFile(fault, read))) => (fault, read),
-        (error, _) => return Err(error),
-    };
+    let (fault, FailedRead { message, is_zeroed, shard }) =
+        match (error, disk_state.first_engine_error(&context.engine)) {
+            (NodeError::BadFile(fault, read), _) => (fault, read),
+            // Use the engine's first error, because other tasks see only that redb has already failed.
+            (NodeError::Disk(_), Some(EngineError::CorruptFile(fault, read))) => (fault, read),
+            (error, _) => return Err(error),
+        };
     let file_fault = FileFault { message: message.clone(), fault, is_zeroed, shard };
     Ok(Event::ReadFailed { fault, line: file_fault, message })
 }

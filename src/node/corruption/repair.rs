@@ -404,7 +404,8 @@ impl Repairer {
 /// replica's applied index.
 fn repair_state_from(replies: &[Option<DiskReply>], own: u64) -> RepairState {
     let is_ahead = |reply: &DiskReply| matches!(*reply, DiskReply::NoCopy { applied, has_other_row } if applied > own || applied == own && has_other_row);
-    let has_none = |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::CopyIsCorrupt | DiskReply::NoCopy { .. }));
+    let has_none =
+        |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::CopyIsCorrupt | DiskReply::NoCopy { .. }));
     let is_lost = replies.iter().all(has_none);
     planted!(LoseValueOnSilence, let is_lost = is_lost || replies.contains(&None));
     if replies.iter().flatten().any(is_ahead) {

@@ -79,7 +79,8 @@ pub(crate) async fn run(
     let engine = context.engine.clone();
     let saved = context.env.offload(move || engine.view().get(Table::Meta, POSITION_ROW)).await?;
     let saved = saved.and_then(|row| decode::<ScrubPosition>(&row).ok());
-    let scrubber = Scrubber { context: context.clone(), disk_state: disk_state.clone(), store, data_dir, prophet_engine: prophet };
+    let scrubber =
+        Scrubber { context: context.clone(), disk_state: disk_state.clone(), store, data_dir, prophet_engine: prophet };
     let mut is_saved = saved.is_some();
     let mut position = saved.unwrap_or(ScrubPosition { from: Vec::new(), due: context.env.unix_time() + interval / 2 });
     loop {
@@ -189,7 +190,9 @@ impl Scrubber {
             // Skip Prophet's file on a node that is not a member: nothing flushes it there, and nothing needs it.
             let is_member = matches!(self.data_dir.lock().await.record.membership, Membership::Member(_));
             let mut is_repairing = false;
-            for engine in std::iter::once(&self.context.engine).chain(self.prophet_engine.as_ref().filter(|_| is_member)) {
+            for engine in
+                std::iter::once(&self.context.engine).chain(self.prophet_engine.as_ref().filter(|_| is_member))
+            {
                 engine.check_disk_health()?;
                 is_repairing |=
                     engine.is_scrub_repair_pending() && (engine.is_rewrite_due() || self.context.env.now() < until);

@@ -47,7 +47,7 @@ type PeerNames = BTreeMap<String, String>;
 /// The result of putting a node's quarantined files back into use with [`restore_quarantined_files`].
 pub struct RestoredQuarantinedFiles {
     /// The id of the store that the data directory holds again.
-    pub UnquarantineResult: StoreId,
+    pub store: StoreId,
     /// The file name pattern, such as `displaced-1.*`, of the newer files that were renamed to make room for the
     /// quarantined ones.
     pub displaced_files_pattern: String,
@@ -131,7 +131,7 @@ pub async fn restore_quarantined_files(
         query_peers(env, config, identity, known, stopped, &mut evidence).await?;
     }
     let permit = lifecycle.authorize_unquarantine(number, &evidence)?;
-    Ok(RestoredQuarantinedFiles { UnquarantineResult: record.store, displaced_files_pattern: files.unquarantine(permit).await? })
+    Ok(RestoredQuarantinedFiles { store: record.store, displaced_files_pattern: files.unquarantine(permit).await? })
 }
 
 fn rejected(reason: String) -> TakeBackError {
@@ -200,7 +200,8 @@ async fn query_peers(
         let is_successor =
             |store: &&StoreInfo| store.raft_address == config.addr_advertise_raft && store.id > own.store;
         evidence.successor = knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
-        evidence.is_store_lost_or_removed = knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_gone());
+        evidence.is_store_lost_or_removed =
+            knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_gone());
         if evidence.is_store_lost_or_removed || evidence.successor.is_some() {
             return Ok(());
         }

@@ -82,9 +82,13 @@ pub(crate) fn forked_log_error(config: &Config, LogDivergence { shard, index }: 
 /// Formats the store `name` with the reason why this node ignores it, for the log and `ctl status`.
 pub(crate) fn describe_ignored(name: &str, reason: IgnoreReason) -> String {
     match reason {
-        IgnoreReason::RejectsOurDataDir => format!("{name}, whose data folder is of another history and refuses this one"),
+        IgnoreReason::RejectsOurDataDir => {
+            format!("{name}, whose data folder is of another history and refuses this one")
+        }
         IgnoreReason::RemovedOrDeclaredLost => format!("{name}, which was removed or given up and still runs"),
-        IgnoreReason::HandshakeIncomplete => format!("{name}, whose data folder is an old copy or has not been compared yet"),
+        IgnoreReason::HandshakeIncomplete => {
+            format!("{name}, whose data folder is an old copy or has not been compared yet")
+        }
     }
 }
 

@@ -362,7 +362,11 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             self.view = Some(batch.into_view()).filter(|view| !view.has_new_deleted_ranges());
         } else {
             trace_events.iter().filter_map(TraceEvent::precursor_event).for_each(|event| self.env.observe(&event));
-            match if M::CAN_WORK_DURING_SYNC && !batch.must_wait_for_sync() { self.engine.stage(batch) } else { Err(batch) } {
+            match if M::CAN_WORK_DURING_SYNC && !batch.must_wait_for_sync() {
+                self.engine.stage(batch)
+            } else {
+                Err(batch)
+            } {
                 Ok(number) => staged = must_sync.then_some(number),
                 Err(batch) => space = self.commit(batch).await.inspect_err(|error| self.report_disk_error(error))?,
             }

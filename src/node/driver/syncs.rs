@@ -43,7 +43,13 @@ pub(super) struct SyncQueue<S> {
 
 impl<S> SyncQueue<S> {
     pub fn new() -> SyncQueue<S> {
-        SyncQueue { last_batch_needing_sync: 0, durable_batch: 0, in_flight: None, completed: None, held: VecDeque::new() }
+        SyncQueue {
+            last_batch_needing_sync: 0,
+            durable_batch: 0,
+            in_flight: None,
+            completed: None,
+            held: VecDeque::new(),
+        }
     }
 
     /// Records that the staged (written but not yet durable) `batch` needs a sync.
@@ -67,8 +73,11 @@ impl<S> SyncQueue<S> {
         let disk = env.shared_disk();
         let dir = dir.to_owned();
         let work = env.offload(move || engine.sync(must_sync).map(|()| disk.space(&dir).ok()));
-        self.in_flight =
-            Some(InFlightSync { work: Box::pin(work), started_at: env.now(), covered_batch: self.last_batch_needing_sync });
+        self.in_flight = Some(InFlightSync {
+            work: Box::pin(work),
+            started_at: env.now(),
+            covered_batch: self.last_batch_needing_sync,
+        });
     }
 
     /// Returns the start time of the sync in flight, if there is one.

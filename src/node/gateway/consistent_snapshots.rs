@@ -210,6 +210,12 @@ impl Gateway {
             ttls.extend(millis_left.map(|millis| (rows.len(), millis)));
             rows.push((key, value));
         }
-        Ok(ExportedPage { rows, end, next: next.map(|next| (next, NO_VIEW)), ttls: Some(ttls), ttl_base_unix_millis: stamp })
+        Ok(ExportedPage {
+            rows,
+            end,
+            next: next.map(|next| (next, NO_VIEW)),
+            ttls: Some(ttls),
+            ttl_base_unix_millis: stamp,
+        })
     }
 }

@@ -31,7 +31,8 @@ impl Gateway {
         // This scan for client keys is only an optimization. If the range has such keys, the reservation is bound to
         // fail, and each attempt would take the lock and delay the client that uses them.
         if self.has_no_keys_from(RESERVED.to_vec()).await? {
-            let reserved = within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_etcd_range_if_empty())).await;
+            let reserved =
+                within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_etcd_range_if_empty())).await;
             reserved.ok_or_else(|| {
                 Error::new(Cause::Unavailable, "timed out reserving the key range for the etcd API")
             })??;

@@ -64,7 +64,11 @@ impl Gateway {
     /// the result of [`Self::may_overlap_hidden_etcd_range`] for the scan. The caller repeats the scan, which then
     /// stops before that range.
     pub(super) async fn must_discard_page(&self, needs_check: bool, page: &ScanPage) -> Result<bool, Error> {
-        if needs_check && may_reveal_etcd_range(page) { Box::pin(self.router.is_etcd_range_reserved()).await } else { Ok(false) }
+        if needs_check && may_reveal_etcd_range(page) {
+            Box::pin(self.router.is_etcd_range_reserved()).await
+        } else {
+            Ok(false)
+        }
     }
 
     /// Runs a `request` that uses a key in the etcd layer's range. For an ordinary client, it fails if the range is

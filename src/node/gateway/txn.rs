@@ -9,7 +9,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     types::{ClusterVersion, reserved::is_reserved_key},
     wire::{
-        Change, KEYS_MAX, KeyUse, REDIS_TXN_KEYS_MAX, ObservedKey, Program, ProgramResult, Step, Test, When, Write,
+        Change, KEYS_MAX, KeyUse, ObservedKey, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step, Test, When, Write,
         WriteId, encoded_bytes,
     },
 };

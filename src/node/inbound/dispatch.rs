@@ -169,7 +169,10 @@ impl Dispatcher {
         // A sealed node (a single node with users but no TLS) never calls itself over the network, so this sender is an
         // impostor. Reject it before the fencing check, where the impostor could make this node exit by declaring it
         // stale.
-        if sender.identity.node == self.seal.own_node_token && matches!(via, ReplyPath::Accepted(_)) && self.seal.rejects_other_nodes() {
+        if sender.identity.node == self.seal.own_node_token
+            && matches!(via, ReplyPath::Accepted(_))
+            && self.seal.rejects_other_nodes()
+        {
             return self.refuse(&via, body, SEALED_MESSAGE);
         }
         // The requests listed here must be deduplicated, and are rejected if the sending node has no store yet.
@@ -392,7 +395,9 @@ impl Dispatcher {
             }
             (Channel::Client, Request::Poll(poll)) => ranges::queue_watch_poll(&self.store, reply_to, poll),
             (Channel::Client, Request::KnowsWatchTokenIssuer(issuer)) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.knows_watch_token_issuer(issuer) });
+                self.context
+                    .network
+                    .reply(&via, Body::Response { call, response: self.knows_watch_token_issuer(issuer) });
             }
             (Channel::Client, Request::HasPolicyVersion(stamp)) => {
                 let response = Response::HasPolicyVersion(self.users.knows_policy(stamp));
@@ -410,7 +415,9 @@ impl Dispatcher {
                 self.context.network.reply(&via, Body::Response { call, response: self.wall_clock() });
             }
             (Channel::Client, Request::TopUsage) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.top_load_sources() });
+                self.context
+                    .network
+                    .reply(&via, Body::Response { call, response: self.health_reporter.top_load_sources() });
             }
             (Channel::Client, Request::ShardLoad) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.shard_load() });
@@ -555,7 +562,9 @@ impl Dispatcher {
             Request::Routes => drop(reply.send(self.routes())),
             Request::Disk(request) => self.disk_requests.handle_request(ReplyTo::Local(reply), request),
             Request::HealthReport => self.health_reporter.handle_request(ReplyTo::Local(reply)),
-            Request::Prophet(request) => self.queue_in_prophet(ReplyTo::Local(reply), self.seal.own_node_token, request),
+            Request::Prophet(request) => {
+                self.queue_in_prophet(ReplyTo::Local(reply), self.seal.own_node_token, request)
+            }
             Request::RelayedProphet { node, request } => self.queue_in_prophet(ReplyTo::Local(reply), node, request),
             Request::Join(_) => unreachable!("requests to join go to the peer addresses of members"),
             // This node can end up pinging itself: it relays a ping to a host name, and that name wrongly resolves to

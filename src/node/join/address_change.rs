@@ -262,9 +262,9 @@ pub(crate) fn allow_addresses_in_message(allowed: &AllowList, sender: &Identity,
         Body::Addresses(store) if store.incarnation == sender.incarnation => allowed.add(store_addresses(store)),
         Body::Response { response, .. } if matches!(via, ReplyPath::Dialled { .. }) => {
             let stores = match response {
-                Response::Prophet(ProphetReply::StoreHeartbeat(orders) | ProphetReply::StoreWithServedOrphans(orders, _)) => {
-                    &orders.stores
-                }
+                Response::Prophet(
+                    ProphetReply::StoreHeartbeat(orders) | ProphetReply::StoreWithServedOrphans(orders, _),
+                ) => &orders.stores,
                 Response::Prophet(ProphetReply::Cluster { stores, .. }) | Response::Routes { stores, .. } => stores,
                 Response::Prophet(ProphetReply::NotLeader(leader)) | Response::Join(JoinReply::NotLeader(leader)) => {
                     return allowed.add(leader.clone());

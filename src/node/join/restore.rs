@@ -55,7 +55,8 @@ pub(crate) fn begin(context: &Context, data_dir: &DataDir, store: StoreInfo) -> 
             // Ignore unreadable rows here, because the store handles them when it opens.
             let replicas = stored_replicas(&engine.view()).unwrap_or_default();
             let mut peers = replicas.iter().flat_map(|replica| &replica.shard.peers);
-            context.status().restore_state().was_complete_at_start = peers.all(|peer| peer.replica.0 >= plan.first_id());
+            context.status().restore_state().was_complete_at_start =
+                peers.all(|peer| peer.replica.0 >= plan.first_id());
         }
         return Ok(DiscoveredMembers::default());
     };

@@ -127,7 +127,8 @@ impl PeerObservations {
             // Check whether a peer runs with a different data directory than the one that the cluster has registered
             // for it. The peer's own status cannot show that: without a cluster it may simply not have joined yet, and
             // it may have joined and lost its data directory between two polls.
-            self.host_that_lost_data_dir = all.iter().find(|peer| has_other_data_dir(peer, data_dirs)).map(|peer| peer.host.clone());
+            self.host_that_lost_data_dir =
+                all.iter().find(|peer| has_other_data_dir(peer, data_dirs)).map(|peer| peer.host.clone());
         }
         self.saw_cluster = all.iter().any(|peer| peer.cluster_id != 0);
         self.last_responses.extend(responses.into_iter().map(|peer| (peer.host.clone(), peer)));

@@ -241,7 +241,12 @@ impl Metrics {
         all.register("damaged_values", "Damaged values that are not repaired yet", self.corrupt_values.clone());
         all.register("damaged_files", "1 while the node runs with a damaged file", self.corrupt_files.clone());
         all.register("values_repaired", "Damaged values that were repaired", self.repaired_values.clone());
-        all.register_with_unit("scrubbed", "Keys and values that scrubs have read", bytes(), self.scrubbed_bytes.clone());
+        all.register_with_unit(
+            "scrubbed",
+            "Keys and values that scrubs have read",
+            bytes(),
+            self.scrubbed_bytes.clone(),
+        );
         all.register("slow", "1 while Prophet keeps leaders away from this node, by cause", self.slow_causes.clone());
         all.register("splits_applied", "Splits that replicas of this node applied", self.splits.clone());
         all.register("merges_applied", "Merges that replicas of this node applied", self.merges.clone());

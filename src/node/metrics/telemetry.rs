@@ -47,7 +47,9 @@ fn events_per_sample_max(kind: EventKind) -> u64 {
     match kind {
         // Operators that start together usually have the same reason, so a few examples are enough.
         EventKind::Repair | EventKind::Move | EventKind::Split | EventKind::Merge => 3,
-        EventKind::Node | EventKind::Election | EventKind::ProphetDecision | EventKind::Command | EventKind::Outage => 20,
+        EventKind::Node | EventKind::Election | EventKind::ProphetDecision | EventKind::Command | EventKind::Outage => {
+            20
+        }
     }
 }
 

@@ -95,7 +95,9 @@ fn start_integer(kind: HpackIntegerKind, first: u8, bits: u32) -> HpackState {
 fn after_integer(kind: HpackIntegerKind, value: u64) -> HpackState {
     match kind {
         HpackIntegerKind::WithoutLiteral => HpackState::Field,
-        HpackIntegerKind::NameIndex => HpackState::String { is_name: value == 0, is_authority: value <= AUTHORITY_INDEX },
+        HpackIntegerKind::NameIndex => {
+            HpackState::String { is_name: value == 0, is_authority: value <= AUTHORITY_INDEX }
+        }
         HpackIntegerKind::Length(text) => {
             let fits = !text.is_name || value == AUTHORITY_NAMES[usize::from(text.is_huffman)].len() as u64;
             continue_literal(StringLiteral { is_authority: text.is_authority && fits, ..text }, value)

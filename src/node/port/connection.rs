@@ -79,8 +79,9 @@ impl Connection {
             () = signals.evicted() => return,
             () = signals.closing.raised() => {}
         }
-        let until_quiet =
-            async { while let Some(Ok(1..)) = within(&env, IDLE_BEFORE_CLOSE_TIMEOUT, stream.read(&mut dropped)).await {} };
+        let until_quiet = async {
+            while let Some(Ok(1..)) = within(&env, IDLE_BEFORE_CLOSE_TIMEOUT, stream.read(&mut dropped)).await {}
+        };
         within(&env, WAIT_BEFORE_CLOSE_MAX, until_quiet).await;
     }
 }

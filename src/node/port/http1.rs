@@ -208,7 +208,8 @@ impl<H: Handler> Http1Connection<'_, H> {
         // later: reading it would send `100 Continue`, and the client would transmit it for nothing.
         let expects_continue = head.headers.contains_key(header::EXPECT);
         let shared_body = (!body.is_end_stream()).then(|| SharedRequestBody::new(body));
-        let mut refusal = self.server.browser_guard.reject_if_foreign(self.env, self.server.port_type, self.client, &head);
+        let mut refusal =
+            self.server.browser_guard.reject_if_foreign(self.env, self.server.port_type, self.client, &head);
         let request = Request::from_parts(head, shared_body.clone().map_or_else(Body::empty, Body::new));
         if refusal.is_none() && self.is_over_limit {
             refusal = self.handler.refuse_unless_probe(&request, too_many_connections());

@@ -187,7 +187,8 @@ impl Router {
         cost: u64,
         remaining: Duration,
     ) -> Result<AdmissionPermit, Error> {
-        let steps = self.round_trip(queue_key.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_PER_BUDGET_INCREMENT) as u64;
+        let steps =
+            self.round_trip(queue_key.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_PER_BUDGET_INCREMENT) as u64;
         let budget = IN_FLIGHT_BYTES_MAX.get() * (1 + steps);
         planted!(AdmitAll, let budget = u64::MAX);
         let mut permit = self.admission.enqueue(queue_key, origin, cost, budget);

@@ -13,7 +13,8 @@ use matrixkv_base::{
     probe::probe,
     types::{ClusterId, Instant, KeyRange, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        ClusterKnowledge, Inventory, MemberInfo, ClusterPolicy, ProphetReply, ProphetRequest, Request, Response, StoreInfo,
+        ClusterKnowledge, ClusterPolicy, Inventory, MemberInfo, ProphetReply, ProphetRequest, Request, Response,
+        StoreInfo,
     },
 };
 use matrixkv_env::{Channel, within};

@@ -98,7 +98,8 @@ impl Router {
         let now = self.env.now();
         let mut state = lock(&self.state);
         let route = state.cache.find_before_arc(op.key())?.clone();
-        let as_of = state.confirmations.confirmed_at(&route).filter(|began| *began > freshness.last_read_required_after)?;
+        let as_of =
+            state.confirmations.confirmed_at(&route).filter(|began| *began > freshness.last_read_required_after)?;
         let peer = self
             .local_voter_for_read(&state, &route, op, now)
             .filter(|own| state.slow_store(now) != Some(own.store))?;
@@ -139,8 +140,10 @@ impl Router {
     pub fn etcd_leadership_fingerprint(&self) -> u64 {
         let keyspaces = keyspaces_range();
         let state = lock(&self.state);
-        let led =
-            state.local_routes.values().filter(|route| state.is_local_leader(route) && route.shard.range.overlaps(&keyspaces));
+        let led = state
+            .local_routes
+            .values()
+            .filter(|route| state.is_local_leader(route) && route.shard.range.overlaps(&keyspaces));
         led.map(|route| route.shard.id.0.wrapping_mul(route.term)).fold(0, u64::wrapping_add)
     }
 }

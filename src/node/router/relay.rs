@@ -152,11 +152,9 @@ impl RelayClient {
         while self.ping_round(&address, offset).await {
             offset += RELAYS_PER_ROUND;
         }
-        if self
-            .searches()
-            .remove(&address)
-            .is_some_and(|search| search.via.is_some() && search.successful_ping_rounds >= RELAYED_ROUNDS_BEFORE_LOGGING)
-        {
+        if self.searches().remove(&address).is_some_and(|search| {
+            search.via.is_some() && search.successful_ping_rounds >= RELAYED_ROUNDS_BEFORE_LOGGING
+        }) {
             log::info!(address, "address is directly reachable again; stopped relaying requests");
         }
     }

@@ -109,7 +109,16 @@ impl Rpc {
         let pending = Arc::default();
         let next_call_id = Arc::new(AtomicU64::new(1));
         let (is_prophet_local, longest_round_trip) = Default::default();
-        Rpc { env, network, own_address, local, local_prophet_condition: is_prophet_local, pending, next_call_id, longest_round_trip }
+        Rpc {
+            env,
+            network,
+            own_address,
+            local,
+            local_prophet_condition: is_prophet_local,
+            pending,
+            next_call_id,
+            longest_round_trip,
+        }
     }
 
     /// Routes calls for Prophet to this node's own member, bypassing the network, whenever `condition` returns true.

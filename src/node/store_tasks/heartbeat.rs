@@ -190,7 +190,9 @@ impl HeartbeatClient {
             self.report_pending_calls();
             let data_dir_version = self.data_dir.lock().await.record.version;
             let info = self.store_info(self.context.identity.get().store, data_dir_version, &stats);
-            let StoreStats { quarantined, leaderless, orphaned_ranges, queried_shards_without_data: without_data, .. } = stats;
+            let StoreStats {
+                quarantined, leaderless, orphaned_ranges, queried_shards_without_data: without_data, ..
+            } = stats;
             let heartbeat = StoreHeartbeat { info, quarantined, leaderless, missing_shards: without_data };
             buggify!(Prophet, "store-heartbeat-late");
             let response =

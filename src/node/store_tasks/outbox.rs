@@ -71,7 +71,10 @@ impl Outbox {
                 }
                 send => {
                     // Send the pending batch first, so that the messages to a store stay in order.
-                    if let Send::Raft { to, .. } | Send::LeadershipConfirmations { to, .. } | Send::ReplicaRemovedNotice { to, .. } = send {
+                    if let Send::Raft { to, .. }
+                    | Send::LeadershipConfirmations { to, .. }
+                    | Send::ReplicaRemovedNotice { to, .. } = send
+                    {
                         self.send_raft_batch(to, batches.remove(&to).unwrap_or_default());
                     }
                     self.send(send);
@@ -125,10 +128,14 @@ impl Outbox {
                 self.send_to_store(Channel::Raft, to, body);
             }
             Send::DiskFullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::Fullness(fullness)),
-            Send::LeadershipConfirmations { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
+            Send::LeadershipConfirmations { to, confirmations } => {
+                self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations))
+            }
             Send::Read(job) => self.readers.begin(job),
             Send::Scan(scan) => self.scans.begin(scan),
-            Send::OverdueLocks(overdue) => transactions::resolve_overdue_txn(&self.context, &self.transactions, *overdue),
+            Send::OverdueLocks(overdue) => {
+                transactions::resolve_overdue_txn(&self.context, &self.transactions, *overdue)
+            }
             Send::ConsistentSnapshot { ticket, reply } => {
                 self.store.respond(ticket.0, Response::ConsistentSnapshot(reply));
             }

@@ -146,7 +146,7 @@ fn last_settings(context: &Context) -> ClusterSettings {
 impl DrivenMachine for Store {
     type Input = Input;
     type Send = Send;
-    const MAY_STAGE: bool = true;
+    const CAN_WORK_DURING_SYNC: bool = true;
 
     fn tick() -> Input {
         Input::Tick

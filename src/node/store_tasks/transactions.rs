@@ -36,7 +36,8 @@ pub(crate) fn step_consistent_snapshot(
     snapshot: ConsistentSnapshotId,
     mut step: ConsistentSnapshotStep,
 ) {
-    if let ConsistentSnapshotStep::Pause(length, _) | ConsistentSnapshotStep::PauseForSharedSnapshot(length) = &mut step {
+    if let ConsistentSnapshotStep::Pause(length, _) | ConsistentSnapshotStep::PauseForSharedSnapshot(length) = &mut step
+    {
         *length = context.config.limits.longest_write_pause().min(*length);
         let half = *length / 2;
         let env = context.env.clone();

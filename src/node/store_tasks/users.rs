@@ -82,7 +82,8 @@ impl PolicySync {
         loop {
             self.refresh().await?;
             self.report_untrusted_network();
-            let interval = if self.access.missing_admin_reason().is_some() { FIRST_ADMIN_POLL_INTERVAL } else { POLL_INTERVAL };
+            let interval =
+                if self.access.missing_admin_reason().is_some() { FIRST_ADMIN_POLL_INTERVAL } else { POLL_INTERVAL };
             within(&self.context.env, interval, self.access.users_stale.notified()).await;
         }
     }

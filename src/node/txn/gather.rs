@@ -20,7 +20,9 @@ use matrixkv_base::{
     planted,
     probe::probe,
     types::{Attempts, ClusterVersion, Instant},
-    wire::{KEYS_MAX, KeyUse, LockRequest, ObservedKey, Program, StoredTxnResults, Test, TxnOp, TxnReply, When, WriteId},
+    wire::{
+        KEYS_MAX, KeyUse, LockRequest, ObservedKey, Program, StoredTxnResults, Test, TxnOp, TxnReply, When, WriteId,
+    },
 };
 
 use super::{Transactions, commit::TxnAttempt, settle::CONCURRENT_SHARDS_MAX, unexpected_reply};
@@ -188,7 +190,10 @@ impl Transactions {
                 }
                 Err(GatherStopReason::Reply(TxnReply::AlreadyExecutedWithResults(conditions_held, replay))) => {
                     probe!(Transactions, "the retry of a transaction meets the result of its first try");
-                    return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult { conditions_held, replay: Some(replay) }));
+                    return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult {
+                        conditions_held,
+                        replay: Some(replay),
+                    }));
                 }
                 Err(GatherStopReason::Reply(TxnReply::TxnNumberTooLow(fence))) => self.advance_past_fence(fence),
                 Err(GatherStopReason::Reply(TxnReply::Conflict)) => {
@@ -275,7 +280,13 @@ impl Transactions {
                 true => Some((uses[index].0.clone(), id)),
                 false => Program::write_id_key_index(&keys).map(|first| (keys[first].0.clone(), id)),
             });
-            TxnOp::Lock(LockRequest { owner: owner.clone(), keys, waits_on_conflict: waits_for_locks, write_id, may_use_more_disk: may_grow })
+            TxnOp::Lock(LockRequest {
+                owner: owner.clone(),
+                keys,
+                waits_on_conflict: waits_for_locks,
+                write_id,
+                may_use_more_disk: may_grow,
+            })
         };
         let mark_locked = |part: Range<usize>, is_requested| {
             invariant!(

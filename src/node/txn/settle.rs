@@ -186,7 +186,11 @@ impl Settler {
     }
 
     /// Sends `op` for the sorted `keys`, repeating it until each shard has released all of its keys.
-    async fn release_locks<T: Clone>(&self, keys: &[(Bytes, T)], op: impl Fn(Vec<(Bytes, T)>) -> TxnOp) -> Result<(), Error> {
+    async fn release_locks<T: Clone>(
+        &self,
+        keys: &[(Bytes, T)],
+        op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
+    ) -> Result<(), Error> {
         invariant!(keys.is_sorted_by_key(|(key, _)| key), "keys are released out of order");
         let deadline = self.router.env().now() + self.router.request_deadline();
         let op = &op;

@@ -85,7 +85,10 @@ impl CommitStrategy {
         }
         // A transaction with a write id (an idempotency key) uses two-phase commit. The id promises that retries are
         // safe, and only in that protocol can every request be retried.
-        if inputs.has_write_id || program.may_copy_or_append() || !fits_fast_path(program, uses, 0, inputs.commit_bytes_max) {
+        if inputs.has_write_id
+            || program.may_copy_or_append()
+            || !fits_fast_path(program, uses, 0, inputs.commit_bytes_max)
+        {
             return CommitStrategy::LockAll;
         }
         (inputs.committing_shard)().map_or(CommitStrategy::LockAll, CommitStrategy::FastPath)

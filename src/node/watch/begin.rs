@@ -34,7 +34,8 @@ impl Watches {
         let is_resumed = matches!(start, WatchStart::Resume(..));
         let whole = start.range();
         // If the etcd layer's range is reserved, leave it out, so that the feed need not fetch its changes.
-        let is_reserved = overlaps_reserved(&caller.readable_ranges(whole.clone())?) && self.router.is_etcd_range_reserved().await?;
+        let is_reserved =
+            overlaps_reserved(&caller.readable_ranges(whole.clone())?) && self.router.is_etcd_range_reserved().await?;
         if is_reserved && part_before_reserved(&whole).is_none() {
             self.router.require_unreserved().await?;
         }

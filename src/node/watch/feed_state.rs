@@ -96,7 +96,8 @@ impl FeedState {
     /// Returns the key ranges and revisions for the next poll of `shard`, and stops following keys that no longer have
     /// a watcher. Polling all ranges together lets their revisions converge, so that adjacent ranges merge.
     pub fn spans_to_poll(&mut self, shard: &KeyRange) -> Vec<Span> {
-        let wanted = self.watchers.overlapping(shard).take(WATCHED_RANGES_PER_SHARD_MAX.get()).map(|topic| topic.range.clone());
+        let wanted =
+            self.watchers.overlapping(shard).take(WATCHED_RANGES_PER_SHARD_MAX.get()).map(|topic| topic.range.clone());
         let wanted: Vec<_> = wanted.collect();
         if wanted.len() < WATCHED_RANGES_PER_SHARD_MAX.get() {
             for KeyRange { start, end } in shard.subtract(wanted) {

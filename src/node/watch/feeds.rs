@@ -98,7 +98,9 @@ impl ChangeFeed {
             next_id: AtomicU64::new(0),
         });
         gauge("running feeds", &feeds, |feeds| feeds.is_running.load(Relaxed).into());
-        gauge("searches of the feed", &feeds, |feeds| feeds.search_permits.available_permits().abs_diff(CONCURRENT_REPLICA_SEARCHES_MAX.get()));
+        gauge("searches of the feed", &feeds, |feeds| {
+            feeds.search_permits.available_permits().abs_diff(CONCURRENT_REPLICA_SEARCHES_MAX.get())
+        });
         feeds
     }
 
@@ -200,7 +202,12 @@ struct FeedWorker {
 
 impl FeedWorker {
     fn new(feeds: Arc<ChangeFeed>) -> FeedWorker {
-        FeedWorker { feeds, in_flight: FuturesUnordered::new(), underfilled_polls_in_flight: 0, last_batch_at: Instant::default() }
+        FeedWorker {
+            feeds,
+            in_flight: FuturesUnordered::new(),
+            underfilled_polls_in_flight: 0,
+            last_batch_at: Instant::default(),
+        }
     }
 
     async fn run(mut self) {
@@ -212,7 +219,10 @@ impl FeedWorker {
                 let state = &mut *lock(&feeds.state);
                 let busy = done.take().map(|done| self.handle_result(state, done)).unwrap_or_default();
                 self.send_polls(state, busy);
-                invariant!(state.are_all_ranges_scheduled(), "watched keys are neither queued for a poll nor being fetched");
+                invariant!(
+                    state.are_all_ranges_scheduled(),
+                    "watched keys are neither queued for a poll nor being fetched"
+                );
                 if self.in_flight.is_empty() {
                     invariant!(
                         state.spans(&KeyRange::all()).next().is_none(),
@@ -241,7 +251,9 @@ impl FeedWorker {
     fn send_polls(&mut self, state: &mut FeedState, mut busy: Vec<KeyRange>) {
         let router = self.feeds.router.clone();
         let now = router.env().now();
-        if self.underfilled_polls_in_flight < PARTIAL_POLLS_MAX.get() || now.since(self.last_batch_at) >= POLL_BATCH_INTERVAL {
+        if self.underfilled_polls_in_flight < PARTIAL_POLLS_MAX.get()
+            || now.since(self.last_batch_at) >= POLL_BATCH_INTERVAL
+        {
             self.last_batch_at = now;
             busy.append(&mut state.ranges_to_poll);
         }

@@ -67,8 +67,11 @@ impl LargeValueCache {
         let mut by_version = lock(&self.by_version);
         by_version.retain(|_, large_value| large_value.strong_count() > 0);
         let known = by_version.entry((key.clone(), version)).or_default();
-        let new =
-            || LargeValue { encoded_event: OnceLock::new(), reservation: OnceLock::new(), total_bytes: self.bytes.clone() };
+        let new = || LargeValue {
+            encoded_event: OnceLock::new(),
+            reservation: OnceLock::new(),
+            total_bytes: self.bytes.clone(),
+        };
         let large_value = known.upgrade().unwrap_or_else(|| Arc::new(new()));
         *known = Arc::downgrade(&large_value);
         // Unlock before encoding, which takes milliseconds and must not block the watchers of other values.

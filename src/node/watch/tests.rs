@@ -137,7 +137,8 @@ fn initial_list_resumes_after_its_last_row_and_skips_older_changes() {
 
 #[test]
 fn read_again_is_sent_only_for_keys_that_missed_changes() {
-    let gap = |from, to| [QueueEntry::Gap(Arc::new(Gap { range: KeyRange::all(), from_revision: from, to_revision: to }))];
+    let gap =
+        |from, to| [QueueEntry::Gap(Arc::new(Gap { range: KeyRange::all(), from_revision: from, to_revision: to }))];
     let read_again = |start, end| Event::ReadAgain { start: vec![start].into(), end: vec![end].into() };
     let revisions = || [3, 5, UNWATCHED_REVISION].into_iter().chain([9; KEYS as usize]).map(Some);
     assert_eq!(events(token(revisions(), false), &gap(5, 9)), [read_again(0, 2)]);

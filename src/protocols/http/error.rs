@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn stale_sequence_number_is_409_unless_the_outcome_is_unknown() {
-        let stale = Error::refused(StoreId(1), &RefusalCause::StaleNumber(StaleSequenceNumber { StaleSequenceNumber: 7 }).into());
+        let stale = Error::refused(StoreId(1), &RefusalCause::StaleNumber(StaleSequenceNumber { next: 7 }).into());
         let parts = |ApiError { status, code, next_number, .. }| (status.as_u16(), code, next_number);
         assert_eq!(parts(stale.clone().into()), (409, ErrorCode::StaleNumber, Some(7)));
         assert_eq!(parts(stale.clone().may_have_happened().into()), (504, ErrorCode::StaleNumber, None));

@@ -56,7 +56,8 @@ pub(super) async fn changes(gateway: Exporter, body: Body) -> Result<Response, A
     let ChangesRequest { cut, range, after } = read_request(&gateway, body).await?;
     let changed = gateway.changed_keys(parse::snapshot_id(&cut)?, parse_range(&range)?, after).await?;
     let ranges = changed.ranges.iter().map(EscapedRange::from).collect();
-    let page = ChangesPage { keys: escape_all(&changed.keys), ranges, next: changed.next_page_revision, error: String::new() };
+    let page =
+        ChangesPage { keys: escape_all(&changed.keys), ranges, next: changed.next_page_revision, error: String::new() };
     Ok(json(StatusCode::OK, &page))
 }
 

@@ -78,7 +78,9 @@ pub(super) async fn fetch_operators(gateway: &Viewer) -> Result<Operators, Error
     })
 }
 
-fn operator(OperatorInfo { shard, kind, steps, completed_steps: done, reason, outcome, age_ms, end }: OperatorInfo) -> Operator {
+fn operator(
+    OperatorInfo { shard, kind, steps, completed_steps: done, reason, outcome, age_ms, end }: OperatorInfo,
+) -> Operator {
     let end = end.map_or("", <&str>::from).into();
     Operator { shard: shard.0, kind, steps, done, reason, outcome, end, age_ms }
 }

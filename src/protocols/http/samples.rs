@@ -70,7 +70,14 @@ impl SamplesEvent {
             for record in records {
                 cursor.insert(info.id, record.number);
                 if let RecordContent::RecordContent(sample) = record.content {
-                    let LoadSample { window_ms, requests_by_latency_bucket: requests, errors, cpu_ms, memory, available } = sample;
+                    let LoadSample {
+                        window_ms,
+                        requests_by_latency_bucket: requests,
+                        errors,
+                        cpu_ms,
+                        memory,
+                        available,
+                    } = sample;
                     let at = record.at.saturating_add(epoch);
                     samples.push(Sample { at, window: window_ms, requests, errors, cpu: cpu_ms, memory, available });
                 }

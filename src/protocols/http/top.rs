@@ -89,8 +89,12 @@ fn slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, S
 
 /// Describes in words where a slow request spent its time.
 fn describe_time_spent(attempts: SlowAttempts, names: &BTreeMap<StoreId, String>) -> String {
-    let SlowAttempts { queue_time: queued, earlier_attempts: (count, before), retry_reason, last_attempt: (store, waited) } =
-        attempts;
+    let SlowAttempts {
+        queue_time: queued,
+        earlier_attempts: (count, before),
+        retry_reason,
+        last_attempt: (store, waited),
+    } = attempts;
     let store = names.get(&store).map_or("a store", String::as_str);
     let parts = [
         (before, format!("in {count} earlier tries ({retry_reason})")),

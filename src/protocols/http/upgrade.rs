@@ -76,7 +76,8 @@ fn versions(gateway: &Viewer, status: &ClusterStatus) -> Result<Upgrade, ApiErro
         holds: store.held_build.is_some(),
     };
     let nodes: Vec<_> = status.stores.iter().filter(|store| !store.state.is_gone()).map(node).collect();
-    let newest_version = nodes.iter().map(|node| node.build).fold(gateway.status.upgrade.newest_supported_version().0, u16::max);
+    let newest_version =
+        nodes.iter().map(|node| node.build).fold(gateway.status.upgrade.newest_supported_version().0, u16::max);
     let requests_finish = |store: &StoreInfo| store.upgrade_target.is_some() && !store.state.is_gone();
     let is_requested = gateway.status.upgrade.is_finishing() || status.stores.iter().any(requests_finish);
     let finishing = is_requested && version.0 < newest_version;

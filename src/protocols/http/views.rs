@@ -125,7 +125,9 @@ fn hot_key(wire::HotKey { key, shard, per_second }: &wire::HotKey) -> HotKey {
     HotKey { key: text, key_base64: base64_if_binary(key), shard: shard.0, per_second: *per_second }
 }
 
-fn problem(wire::Problem { code, severity, what, since_ms, action_under_way: under_way, remedy }: wire::Problem) -> Problem {
+fn problem(
+    wire::Problem { code, severity, what, since_ms, action_under_way: under_way, remedy }: wire::Problem,
+) -> Problem {
     let severity = match severity {
         wire::Severity::Outage => Severity::Outage,
         wire::Severity::Risk => Severity::Risk,

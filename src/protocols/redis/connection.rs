@@ -24,7 +24,7 @@ use matrixkv_node::{
 };
 
 use super::{
-    batch::{COMMAND_TIMEOUT, CommandBatch, BYTES_WITHOUT_RESERVATION_MAX},
+    batch::{BYTES_WITHOUT_RESERVATION_MAX, COMMAND_TIMEOUT, CommandBatch},
     cursors::ScanCursors,
     draft::KeyCommand,
     group_limits::{PipelineLimits, PipelineOrder},

@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn the_highest_cursor_is_exact_as_a_floating_point_number() {
-        let highest = CursorParts { restarts: SCAN_RESTARTS_MAX, issuer: ISSUER_MODULUS - 1, serial: SERIAL_MODULUS - 1 };
+        let highest =
+            CursorParts { restarts: SCAN_RESTARTS_MAX, issuer: ISSUER_MODULUS - 1, serial: SERIAL_MODULUS - 1 };
         assert_eq!(CursorParts::parse(highest.number() as f64 as u64), Some(highest));
         assert_eq!(CursorParts::parse(highest.number() + 1), None);
     }

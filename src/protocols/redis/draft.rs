@@ -159,8 +159,9 @@ impl TxnDraft {
             KeyCommand::Copy { from, to, may_replace } => Reply::Number(self.copy(from, to, *may_replace).into()),
         };
         if self.value_growth_bytes > SETRANGE_PADDING_FACTOR_MAX * self.limits.value_bytes_max {
-            let reason =
-                format!("the commands would fill in more than {SETRANGE_PADDING_FACTOR_MAX} times limits.value-bytes-max");
+            let reason = format!(
+                "the commands would fill in more than {SETRANGE_PADDING_FACTOR_MAX} times limits.value-bytes-max"
+            );
             return Err(Error::invalid(reason));
         }
         if self.written_bytes > 2 * self.limits.body_bytes_max {

@@ -13,7 +13,7 @@ use matrixkv_node::{
 
 use super::{
     all_keys,
-    batch::{CommandBatch, CommandError, ReservedReply, BYTES_WITHOUT_RESERVATION_MAX},
+    batch::{BYTES_WITHOUT_RESERVATION_MAX, CommandBatch, CommandError, ReservedReply},
     cursors::{RecentCursors, ScanCursors, ScanPosition},
     database::DatabaseSelection,
     empty_key,
@@ -404,7 +404,13 @@ impl Session {
                 if bytes > self.gateway.limits.body_bytes_max {
                     return Err(replies_too_long(self.gateway.limits.body_bytes_max));
                 }
-                batch.reserve(&batch.gateway.budget.requests, memory, bytes.saturating_sub(BYTES_WITHOUT_RESERVATION_MAX)).await?;
+                batch
+                    .reserve(
+                        &batch.gateway.budget.requests,
+                        memory,
+                        bytes.saturating_sub(BYTES_WITHOUT_RESERVATION_MAX),
+                    )
+                    .await?;
             }
             txn_commands.push(txn_command);
         }

@@ -161,9 +161,12 @@ impl SingleKeyCommand {
             SingleKeyCommand::Set { value, when: When::Always, expiry: Expiry::Forever, reply: SetReply::Ok } => {
                 Some(Op::set(key.clone(), value))
             }
-            SingleKeyCommand::Set { value, when, expiry, reply } => {
-                write(when, Edit::Put(value), expiry, if reply == SetReply::OldValue { OldValue } else { NumericResult })
-            }
+            SingleKeyCommand::Set { value, when, expiry, reply } => write(
+                when,
+                Edit::Put(value),
+                expiry,
+                if reply == SetReply::OldValue { OldValue } else { NumericResult },
+            ),
             SingleKeyCommand::Add(by) => write(When::Always, Edit::Add(by), Expiry::Keep, NumericResult),
             SingleKeyCommand::Append(tail) => write(When::Always, Edit::Append(tail), Expiry::Keep, NumericResult),
             SingleKeyCommand::Expire(expiry, ExpireCondition::Always) => {
@@ -443,7 +446,10 @@ mod tests {
     fn absolute_expiry_is_reported_and_compared_exactly() {
         let reply = |command| apply_to(command, working_key("v", Some(1597), Some(2000))).0;
         assert_eq!(reply(SingleKeyCommand::ExpireTime(TimeUnit::Millis)), Reply::Number(2000));
-        assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(2000), ExpireCondition::NewTtlIsLonger)), Reply::Number(0));
+        assert_eq!(
+            reply(SingleKeyCommand::Expire(Expiry::At(2000), ExpireCondition::NewTtlIsLonger)),
+            Reply::Number(0)
+        );
         assert_eq!(reply(SingleKeyCommand::Expire(Expiry::At(1999), ExpireCondition::Shorter)), Reply::Number(1));
     }
 }

@@ -14,7 +14,7 @@ use matrixkv_node::{budget::Reservation, gateway::Gateway, port::Connection};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use super::{
-    batch::{CommandBatch, ReservedReply, BYTES_WITHOUT_RESERVATION_MAX},
+    batch::{BYTES_WITHOUT_RESERVATION_MAX, CommandBatch, ReservedReply},
     output::ReplyBuffer,
 };
 

@@ -21,7 +21,7 @@ use matrixkv_node::{
 };
 
 use super::{
-    batch::{CommandBatch, CommandError, ReservedReply, BYTES_WITHOUT_RESERVATION_MAX},
+    batch::{BYTES_WITHOUT_RESERVATION_MAX, CommandBatch, CommandError, ReservedReply},
     draft::{KeyCommand, TxnDraft, is_storable},
     resp::Reply,
     script::{self, ScriptCall},
@@ -334,7 +334,8 @@ impl CommandBatch {
         outcome: &Evaluation,
         values: &mut Reservation,
     ) -> Result<(), usize> {
-        let sent = BYTES_WITHOUT_RESERVATION_MAX / self.running_lanes + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
+        let sent = BYTES_WITHOUT_RESERVATION_MAX / self.running_lanes
+            + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
         let generated_bytes = outcome.changes.values().map(Change::bytes).sum::<usize>().saturating_sub(sent);
         self.gateway.budget.requests.resize(values, generated_bytes).map_err(|_| {
             *values = Reservation::default();
@@ -346,7 +347,12 @@ impl CommandBatch {
     /// key was written.
     pub async fn write_if_version(&self, version: Option<u64>, write: Write) -> Result<bool, Error> {
         let when = version.map_or(When::Absent, When::Version);
-        Ok(self.gateway.write(Write { when, detail: WriteDetail::NumericResult, ..write }).await?.condition_result.is_applied)
+        Ok(self
+            .gateway
+            .write(Write { when, detail: WriteDetail::NumericResult, ..write })
+            .await?
+            .condition_result
+            .is_applied)
     }
 }
 
@@ -395,5 +401,12 @@ fn to_write(key: Bytes, change: Change) -> Write {
 /// about its shard, such as the revision.
 pub(super) async fn plain_read(gateway: &Gateway, key: &Bytes) -> Result<ObservedKey, Error> {
     let found = gateway.read(Read { key: key.clone(), detail: ReadDetail::Ttl }).await?;
-    Ok(ObservedKey { found, expires_at_ms: None, revision: 0, last_removal_revision: 0, is_in_doubt: false, unix_time: None })
+    Ok(ObservedKey {
+        found,
+        expires_at_ms: None,
+        revision: 0,
+        last_removal_revision: 0,
+        is_in_doubt: false,
+        unix_time: None,
+    })
 }

@@ -112,7 +112,8 @@ impl Host for NodeHost {
     fn reserve_etcd_key_range(&self) -> Pending<'_, ()> {
         // The etcd layer reserves its key range before it executes the client's write. So if reserving fails, even with
         // an unknown outcome, the client's write has certainly not happened.
-        async move { self.gateway.reserve_etcd_range().await.map_err(|error| to_layer_error(error.mark_not_done())) }.boxed()
+        async move { self.gateway.reserve_etcd_range().await.map_err(|error| to_layer_error(error.mark_not_done())) }
+            .boxed()
     }
 
     fn full_nodes(&self) -> Vec<u64> {

@@ -161,14 +161,18 @@ fn a_store_that_is_gone_gets_a_proof_and_ends_no_other() {
 #[test]
 fn given_up_needs_a_proof() {
     let mut lost = Node::new(fresh(2), Some(version(1, 9)), KNOWN);
-    lost.receive(caller(1, version(2, 9)), Body::Response { call: CallId(1), response: Response::RequesterDeclaredLost });
+    lost.receive(
+        caller(1, version(2, 9)),
+        Body::Response { call: CallId(1), response: Response::RequesterDeclaredLost },
+    );
     assert_eq!(lost.admission.fence_reason(), None);
 }
 
 #[test]
 fn a_refusal_does_not_strike_a_new_folder_at_the_same_address() {
     for is_gone in [false, true] {
-        let mut witness = Node::new(fresh(1), Some(version(9, 9)), CallerStatus { is_removed_or_lost: is_gone, ..KNOWN });
+        let mut witness =
+            Node::new(fresh(1), Some(version(9, 9)), CallerStatus { is_removed_or_lost: is_gone, ..KNOWN });
         let objection = witness.receive(caller(2, version(2, 0)), alive()).replies.remove(0);
         let mut successor = Node::new(fresh(77), None, KNOWN);
         assert_eq!(successor.receive(witness.caller, objection).disposition, Disposition::Drop);

@@ -12,10 +12,10 @@ mod version;
 
 use std::{assert_matches, path::Path, time::Duration};
 
-use matrixkv::env::MemoryDisk;
 use matrixkv::{
     config::{ClusterSettings, Config},
     engine::{Batch, Engine, Table},
+    env::MemoryDisk,
     prophet::{Input, MemberExit, Prophet, ProphetConfig, Send, Ticket},
     types::{
         ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, Peer, PeerRole, ReplicaId, Rng, Shard, ShardRoute,
@@ -226,7 +226,11 @@ fn the_first_shards_are_created_once_and_cut_as_configured() {
     assert_eq!(create[0].range.end, b"m");
     assert!(prophet.heartbeat(second, 20, 1).unwrap().shards_to_create.is_empty());
     prophet.shard_heartbeat(&create[0], &[]);
-    assert_eq!(prophet.heartbeat(first, 10, 1).unwrap().shards_to_create, create[1..], "a reported shard is not ordered again");
+    assert_eq!(
+        prophet.heartbeat(first, 10, 1).unwrap().shards_to_create,
+        create[1..],
+        "a reported shard is not ordered again"
+    );
 }
 
 #[test]
@@ -488,7 +492,9 @@ fn a_learner_on_a_store_that_was_removed_meanwhile_gets_no_vote() {
     let mut prophet = Member::found_with(settings());
     let ([_, _, third], left, mut right) = three_stores(&mut prophet);
     prophet.shard_heartbeat(&left, &[]);
-    let ShardStep::PutPeer(learner) = prophet.shard_heartbeat(&right, &[])[0].step else { panic!("no learner is ordered") };
+    let ShardStep::PutPeer(learner) = prophet.shard_heartbeat(&right, &[])[0].step else {
+        panic!("no learner is ordered")
+    };
     assert_eq!(learner.store, third);
     assert_eq!(prophet.ask(10, ProphetRequest::Admin(AdminRequest::RemoveStore(third))), ProphetReply::Accepted);
     right.peers.push(learner);

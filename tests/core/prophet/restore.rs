@@ -37,7 +37,9 @@ fn restored(shards: &[(u64, KeyRange, u64)]) -> (Member, Vec<Folder>) {
     prophet.prophet.report_for_restore(member(1, "first"), &mut own);
     let mut wait = RestoreWait::new("monday".into(), own, vec![Incarnation(1)]);
     let answers = reports.into_iter().map(|report| RestoreQueryReply::Waiting(Box::new(report)));
-    let Some(RestoreWaitOutcome::Participate(plan)) = wait.step(answers.collect()) else { panic!("{}", wait.wait_reason()) };
+    let Some(RestoreWaitOutcome::Participate(plan)) = wait.step(answers.collect()) else {
+        panic!("{}", wait.wait_reason())
+    };
     prophet.prophet =
         Prophet::open_idle(prophet.now, Incarnation(2), config(), Rng::new(1), &prophet.engine.view()).unwrap();
     prophet.prophet.resume(NodeToken(1), Some(&plan));

@@ -153,8 +153,7 @@ fn assert_indexes(made: &Made) {
             let running = view.operators.running().map(|(_, operator)| operator);
             running.filter(|operator| operator.steps[operator.steps_done..].iter().any(is_meant)).count() as u64
         };
-        let comes =
-            |step: &ShardStep| matches!(step, ShardStep::PutPeer(to) if to.store == store && to.role == PeerRole::Learner);
+        let comes = |step: &ShardStep| matches!(step, ShardStep::PutPeer(to) if to.store == store && to.role == PeerRole::Learner);
         let goes = |step: &ShardStep| matches!(step, ShardStep::Remove(from) if from.store == store);
         let counted = (
             view.operators.incoming_shards(store).count() as u64,

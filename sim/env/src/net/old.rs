@@ -137,7 +137,9 @@ fn topic(from: usize, Arrival { channel, body, .. }: &Arrival) -> Option<Topic> 
         Body::ChunkAck(_) => (ShardId::METADATA, Kind::ChunkAck),
         Body::Removed(removal) => (removal.shard, Kind::Removal),
         Body::MemberRemoved(_) | Body::MemberReplaced(_) => (ShardId::METADATA, Kind::Removal),
-        Body::StoreAlive { .. } | Body::AliveWithWallClock { .. } | Body::Fullness(_) => (ShardId::METADATA, Kind::Alive),
+        Body::StoreAlive { .. } | Body::AliveWithWallClock { .. } | Body::Fullness(_) => {
+            (ShardId::METADATA, Kind::Alive)
+        }
         Body::Request { request: Request::Data(request), .. } => {
             (request.shard, if request.op.is_read() { Kind::Read } else { Kind::Write })
         }

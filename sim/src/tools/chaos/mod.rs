@@ -34,9 +34,15 @@ use std::{
     time::Duration,
 };
 
+use matrixkv_checker::{history::operations, judge::cas_refused_in_vain};
 use rustix::process::Signal;
 
 use self::{cluster::ProcessCluster, mirror::Mirror};
+pub use self::{
+    command::{plan_for_command, run_command},
+    places::{nested_cargo, server},
+    software::{Server, Software},
+};
 use crate::{
     check::Invariant,
     cluster::Cluster,
@@ -47,13 +53,6 @@ use crate::{
     plan::Plan,
     run::{End, Recorded, Report, Verdict, demand_full_replication, judge, read_all, under_faults},
     target::Target,
-};
-use matrixkv_checker::{history::operations, judge::cas_refused_in_vain};
-
-pub use self::{
-    command::{plan_for_command, run_command},
-    places::{nested_cargo, server},
-    software::{Server, Software},
 };
 
 /// A client's program can only refuse a function that its store lacks, which looks like a store that is broken.

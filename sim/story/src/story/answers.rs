@@ -12,10 +12,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use matrixkv::types::Order;
-use matrixkv::wire::{
-    Change, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, RangeOp, RangeReply, ReadDetail, Step, StepResult, Ttl,
-    TxnId, TxnOp, TxnReply, When, Write, WriteDetail, Written,
+use matrixkv::{
+    types::Order,
+    wire::{
+        Change, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, RangeOp, RangeReply, ReadDetail, Step,
+        StepResult, Ttl, TxnId, TxnOp, TxnReply, When, Write, WriteDetail, Written,
+    },
 };
 
 use crate::history::{Event, EventType, Function, Value};
@@ -348,7 +350,9 @@ impl History {
         let Op::Range(op) = &call.request.op else { return };
         let RangeOp::Delete(range) = &**op else { return };
         let is_deleted = |key: &&String| match call.answer {
-            Some((_, OpResult::Range(RangeReply::ContinueAt(stop) | RangeReply::Locked(stop)))) if key.as_bytes() >= stop => {
+            Some((_, OpResult::Range(RangeReply::ContinueAt(stop) | RangeReply::Locked(stop))))
+                if key.as_bytes() >= stop =>
+            {
                 false
             }
             _ => range.contains(key.as_bytes()),
@@ -405,7 +409,8 @@ impl History {
 
     /// The TTL that is left fits a write of that value.
     fn judge_ttl(&mut self, call: &Call, calls: &[Call]) {
-        let Some((at, OpResult::Found(Some(FoundValue { millis_left, value, .. }), ReadDetail::Ttl))) = call.answer else {
+        let Some((at, OpResult::Found(Some(FoundValue { millis_left, value, .. }), ReadDetail::Ttl))) = call.answer
+        else {
             return;
         };
         let fits = |write: &Call| match (write.change().map(|change| change.ttl), millis_left) {

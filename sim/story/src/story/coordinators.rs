@@ -4,11 +4,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use matrixkv::wire::{
-    Change, DataReply, Effect, KeyUse, LockOwner, LockRequest, ObservedKey, Op, OpResult, Settlements, Ttl, TxnId,
-    TxnOp, TxnReply,
+use matrixkv::{
+    store::OverdueTxnKeys,
+    types::StoreId,
+    wire::{
+        Change, DataReply, Effect, KeyUse, LockOwner, LockRequest, ObservedKey, Op, OpResult, Settlements, Ttl, TxnId,
+        TxnOp, TxnReply,
+    },
 };
-use matrixkv::{store::OverdueTxnKeys, types::StoreId};
 
 use super::{Cluster, commands::Words, txn};
 use crate::check::online::keys::PRIMARY_LOCK_MARK;
@@ -37,7 +40,13 @@ impl Coordinator {
     fn new(owner: LockOwner, values: BTreeMap<Bytes, Bytes>, waits: bool) -> Coordinator {
         let keys = values.keys().map(|key| (key.clone(), KeyUse::UPDATE));
         let lock = |key| {
-            TxnOp::Lock(LockRequest { owner: owner.clone(), keys: vec![key], waits_on_conflict: waits, write_id: None, may_use_more_disk: true })
+            TxnOp::Lock(LockRequest {
+                owner: owner.clone(),
+                keys: vec![key],
+                waits_on_conflict: waits,
+                write_id: None,
+                may_use_more_disk: true,
+            })
         };
         let requests = std::iter::once((owner.primary.clone(), KeyUse::default())).chain(keys).map(lock).collect();
         Coordinator { owner, values, effects: Vec::new(), requests, tickets: Vec::new() }

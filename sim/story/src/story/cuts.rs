@@ -106,7 +106,8 @@ impl Cluster {
 
     fn send_cut_step(&mut self, store: u64, cut: ConsistentSnapshotId, step: ConsistentSnapshotStep) {
         let cuts = &mut self.requests.cuts;
-        if let (ConsistentSnapshotStep::ResumeWrites, Some((_, resumed))) = (&step, cuts.pauses.get_mut(&(store, cut))) {
+        if let (ConsistentSnapshotStep::ResumeWrites, Some((_, resumed))) = (&step, cuts.pauses.get_mut(&(store, cut)))
+        {
             resumed.get_or_insert(self.now + 1);
         }
         let ticket = Ticket(cuts.steps.len() as u64);

@@ -99,7 +99,8 @@ impl Cluster {
             return;
         }
         panic::install();
-        let (outcome, failures) = matrixkv::invariant::run_with_invariant_checks(|_| {}, || panic::catch(|| self.command(line)));
+        let (outcome, failures) =
+            matrixkv::invariant::run_with_invariant_checks(|_| {}, || panic::catch(|| self.command(line)));
         if self.assertions.is_empty() {
             self.assertions =
                 failures.into_iter().map(|why| Violation::new(Invariant::Assertion, self.now(), why)).collect();

@@ -52,7 +52,9 @@ impl Kind {
             Input::ChunkAck(_) => Kind::ChunkAck,
             Input::RemovedByPeer(_) | Input::RemovedByProphet(_) => Kind::Removed,
             Input::StoreAlive { .. } => Kind::Alive,
-            Input::LeadershipConfirmations { confirmations, .. } if confirmations[0].step == ConfirmStep::Request => Kind::Confirm,
+            Input::LeadershipConfirmations { confirmations, .. } if confirmations[0].step == ConfirmStep::Request => {
+                Kind::Confirm
+            }
             Input::LeadershipConfirmations { .. } => Kind::ConfirmAck,
             Input::ShardOrders(_) => Kind::Order,
             Input::SplitIds { .. } => Kind::SplitIds,

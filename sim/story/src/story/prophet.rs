@@ -6,8 +6,8 @@ use matrixkv::{
     store::{Input, Send, stored_orphaned_ranges},
     types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
-        LeaderlessReplica, MembershipQuery, OperatorCommand, OrphanedKeysServedElsewhere, Recovery, RemovalNotice, ShardStep,
-        StoreHeartbeatResponse,
+        LeaderlessReplica, MembershipQuery, OperatorCommand, OrphanedKeysServedElsewhere, Recovery, RemovalNotice,
+        ShardStep, StoreHeartbeatResponse,
     },
 };
 
@@ -135,7 +135,10 @@ impl Cluster {
 
     /// Prophet tells store `id` that these keys of its first replica are served.
     pub(super) fn serve_keys(&mut self, id: u64, range: KeyRange) {
-        self.input(id, Input::OrphanedKeysServed(vec![OrphanedKeysServedElsewhere { replica: ReplicaId(id * 10), range }]));
+        self.input(
+            id,
+            Input::OrphanedKeysServed(vec![OrphanedKeysServedElsewhere { replica: ReplicaId(id * 10), range }]),
+        );
     }
 
     /// Each shard is to go on with the replica of store `id`. Prophet plans at the first call, and then repeats itself.

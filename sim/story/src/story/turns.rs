@@ -232,7 +232,9 @@ impl Cluster {
                 (to, Input::StoreAlive { store: StoreId(id), without, wall_clock })
             }
             Send::DiskFullness { to, fullness } => (to, Input::Fullness(StoreId(id), fullness)),
-            Send::LeadershipConfirmations { to, confirmations } => (to, Input::LeadershipConfirmations { store: StoreId(id), confirmations }),
+            Send::LeadershipConfirmations { to, confirmations } => {
+                (to, Input::LeadershipConfirmations { store: StoreId(id), confirmations })
+            }
             Send::Reply { ticket, reply } => return self.take_answer(ticket, reply),
             Send::OverdueLocks(overdue) => return self.requests.coordinators.take_overdue(*overdue),
             Send::PollResponse { ticket, polled: Ok(polled) } => {

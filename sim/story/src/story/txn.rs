@@ -33,7 +33,13 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
         "look" => TxnOp::Read(from(3).map(|key| (bytes(key), true)).collect()),
         kind @ ("hold" | "await") => {
             let keys = from(4).map(|word| key_use(word, words.word(3))).collect();
-            TxnOp::Lock(LockRequest { owner: named(), keys, waits_on_conflict: kind == "await", write_id: None, may_use_more_disk: true })
+            TxnOp::Lock(LockRequest {
+                owner: named(),
+                keys,
+                waits_on_conflict: kind == "await",
+                write_id: None,
+                may_use_more_disk: true,
+            })
         }
         "decide" => TxnOp::Decide(named(), settlements()),
         "settle" => TxnOp::Settle(named().id, settlements()),

@@ -7,8 +7,8 @@ use matrixkv::{
     types::{Shard, TraceEvent},
     wire::{
         ChangeEvent, ChangeKind, ConditionResult, Confirmation, ConsistentSnapshotReply, ConsistentSnapshotRow,
-        DataReply, ExportedPage, FoundValue, ObservedKey, OpResult, PollOutcome, ProgramResult, RaftMessage, RangeReply,
-        ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteDetail, Written,
+        DataReply, ExportedPage, FoundValue, ObservedKey, OpResult, PollOutcome, ProgramResult, RaftMessage,
+        RangeReply, ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteDetail, Written,
     },
 };
 use protobuf::Message as _;
@@ -198,7 +198,12 @@ fn found(FoundValue { value, version, millis_left }: &FoundValue, detail: ReadDe
 }
 
 fn written(
-    Written { condition_result: ConditionResult { is_applied: is_done, version }, numeric_result: number, old_value: old, detail }: &Written,
+    Written {
+        condition_result: ConditionResult { is_applied: is_done, version },
+        numeric_result: number,
+        old_value: old,
+        detail,
+    }: &Written,
 ) -> String {
     match detail {
         WriteDetail::AppliedOnly => "is written".into(),

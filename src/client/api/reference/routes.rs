@@ -77,12 +77,13 @@ fn count(maximum: u64, default: u64) -> Value {
 /// Parameters and responses that the single-key routes share.
 impl Route<'_> {
     fn key_in_path(self) -> Self {
-        self.required("path", "key", key_schema(), "greeting", "The key, percent-encoded. It may have any bytes.").optional(
-            "header",
-            "Want-Route-Hint",
-            text(),
-            "With any value, the answer has `Route-Hint`, which names the node that leads the key.",
-        )
+        self.required("path", "key", key_schema(), "greeting", "The key, percent-encoded. It may have any bytes.")
+            .optional(
+                "header",
+                "Want-Route-Hint",
+                text(),
+                "With any value, the answer has `Route-Hint`, which names the node that leads the key.",
+            )
     }
 
     fn with_precondition_headers(self) -> Self {

@@ -139,7 +139,8 @@ impl Engine {
         if !fits {
             let is_other_free = !self.must_flush();
             let is_too_long = record::encoded_len(&changes) > wal.segment_limit();
-            if !is_other_free || is_too_long || self.memtable().weighted_rows_of(&changes) > self.0.options.segment_rows {
+            if !is_other_free || is_too_long || self.memtable().weighted_rows_of(&changes) > self.0.options.segment_rows
+            {
                 probe!(Engine, !is_other_free, "a commit overtakes a flush, since both segments are full");
                 probe!(Engine, is_too_long, "a batch is longer than a segment of the journal");
                 self.checkpoint(wal, [&changes], CheckpointReason::Commit)?;

@@ -55,7 +55,11 @@ impl Engine {
                 // The WAL segment may hold more rows than usual, because its row limit was raised while the disk had
                 // more free space. Cap the rows that go to the B-tree, since each may need a new page.
                 let is_too_large = self.memtable().frozen_rows() > 2 * self.0.options.segment_rows;
-                tree.begin_flush(&layers, position, if is_too_large { self.0.options.segment_rows } else { usize::MAX });
+                tree.begin_flush(
+                    &layers,
+                    position,
+                    if is_too_large { self.0.options.segment_rows } else { usize::MAX },
+                );
             }
             // The flush that just finished may have been a background one that only merged sorted runs or collected
             // garbage. The full WAL segment then still has to be flushed.

@@ -61,7 +61,14 @@ pub struct Backlog {
 impl Memtable {
     /// Creates an empty memtable on top of `tables`, which must contain all committed batches.
     pub fn new(tables: Arc<FlushedTables>) -> Memtable {
-        Memtable { tables, layers: Vec::new(), frozen: None, bytes: 0, key_limit_multiplier: 1, deleted_key_ranges: Gaps::default() }
+        Memtable {
+            tables,
+            layers: Vec::new(),
+            frozen: None,
+            bytes: 0,
+            key_limit_multiplier: 1,
+            deleted_key_ranges: Gaps::default(),
+        }
     }
 
     pub fn view(&mut self) -> View {
@@ -115,7 +122,10 @@ impl Memtable {
 
     /// Returns how much `changes` would add to [`Self::weighted_rows`].
     pub fn weighted_rows_of(&self, changes: &BatchChanges) -> usize {
-        layers::weighted_rows(changes, self.key_limit_multiplier * layers::keys_per_weighted_row(self.tables.value_log.is_some()))
+        layers::weighted_rows(
+            changes,
+            self.key_limit_multiplier * layers::keys_per_weighted_row(self.tables.value_log.is_some()),
+        )
     }
 
     /// Returns the weighted number of rows in the frozen layers, counted as in [`Self::weighted_rows`].

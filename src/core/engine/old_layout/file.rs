@@ -246,7 +246,8 @@ impl StorageBackend for ReadOnlyBackend {
             let within = at % BLOCK_BYTES;
             // Skip the read if the whole block is overwritten: a free block may be torn and fail its checksum.
             let is_whole = within == 0 && data.len() >= BLOCK_BYTES;
-            let mut block = if is_whole { vec![0; BLOCK_BYTES] } else { self.block(number, UnwrittenBlockPolicy::Accept)? };
+            let mut block =
+                if is_whole { vec![0; BLOCK_BYTES] } else { self.block(number, UnwrittenBlockPolicy::Accept)? };
             at += io::Read::read(&mut data, &mut block[within..])?;
             self.changes().written.insert(number, block);
         }

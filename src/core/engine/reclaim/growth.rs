@@ -24,7 +24,8 @@ const FREE_PAGES_PER_ROW_MIN: u64 = 16;
 /// beyond the reserve.
 pub fn factor(sizes: &EngineOptions, file_bytes: u64, spare_bytes: u64) -> usize {
     let by_file = 1 + file_bytes / FILE_BYTES_PER_FLUSH_GROWTH_STEP.get();
-    let by_space = spare_bytes / (sizes.segment_rows as u64).saturating_mul(FREE_PAGES_PER_ROW_MIN * BLOCK_BYTES as u64);
+    let by_space =
+        spare_bytes / (sizes.segment_rows as u64).saturating_mul(FREE_PAGES_PER_ROW_MIN * BLOCK_BYTES as u64);
     let by_memory = sizes.segment_bytes / sizes.segment_rows.saturating_mul(2 * KEY_BYTES_MIN);
     (by_file.min(by_space) as usize).min(by_memory).max(1)
 }

@@ -115,7 +115,8 @@ impl Reclaimer {
         let available = disk.space(parent_dir(path)).map_or(u64::MAX, |space| space.available);
         let (slack, due) = self.decide_shrink(&mut engine, (disk, path), live, available)?;
         let spare_bytes = available.saturating_sub(self.reserve);
-        self.flush_key_limit_factor = growth::factor(engine.tree.engine_options(), engine.tree.file_bytes(), spare_bytes);
+        self.flush_key_limit_factor =
+            growth::factor(engine.tree.engine_options(), engine.tree.file_bytes(), spare_bytes);
         let repair = engine.scrub_repairs.pending();
         let needed = engine.scrub_repairs.space_needed().max(self.reserve / 2);
         let has_space = available >= needed;
@@ -164,7 +165,8 @@ impl Reclaimer {
         }
         let DiskUsage { occupied, slack } = DiskUsage::estimate(tree, disk, path, live, pages)?;
         self.slack_floor = self.slack_floor.min(slack);
-        let is_lightly_loaded = count_unchanged(&mut self.last_flush_and_idle_checks, tree.last_flush().0) >= CHECKS_UNTIL_IDLE;
+        let is_lightly_loaded =
+            count_unchanged(&mut self.last_flush_and_idle_checks, tree.last_flush().0) >= CHECKS_UNTIL_IDLE;
         let is_idle = count_unchanged(&mut self.last_backlog_rows_and_age, backlog.rows) == CHECKS_UNTIL_IDLE;
         let shrink_job = |live_share| Some(ShrinkJob::new(live, self.slack_bytes_max, self.reserve, live_share));
         let growth = slack - self.slack_floor;

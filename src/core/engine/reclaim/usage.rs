@@ -50,8 +50,11 @@ impl DiskUsage {
         let long =
             if tree.tables().value_log.is_some() { occupied_bytes(disk, &value_log::value_log_path(path))? } else { 0 };
         // Garbage collection skips extents that are almost fully live, so their garbage does not count as reclaimable.
-        let live_long =
-            tree.extents().total_and_live_bytes().0.min((live_value_log_bytes(tree, live) as f64 / LOW_SPACE_GC_LIVE_RATIO) as u64);
+        let live_long = tree
+            .extents()
+            .total_and_live_bytes()
+            .0
+            .min((live_value_log_bytes(tree, live) as f64 / LOW_SPACE_GC_LIVE_RATIO) as u64);
         let old_files = tree.bytes_of_old_files();
         let slack = pages.saturating_sub(live_pages) + long.saturating_sub(live_long) + old_files;
         Ok(DiskUsage { occupied: pages + long + old_files, slack })

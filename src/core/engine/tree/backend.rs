@@ -343,10 +343,15 @@ impl StorageBackend for Backend {
             }
             return self.record_error(read);
         }
-        self.record_error(self.with_covering_blocks(offset, out.len(), UnwrittenBlockPolicy::Reject, |_, blocks, bytes| {
-            out.copy_from_slice(&blocks[bytes]);
-            Ok(())
-        }))
+        self.record_error(self.with_covering_blocks(
+            offset,
+            out.len(),
+            UnwrittenBlockPolicy::Reject,
+            |_, blocks, bytes| {
+                out.copy_from_slice(&blocks[bytes]);
+                Ok(())
+            },
+        ))
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {

@@ -165,7 +165,10 @@ impl PageLoader {
         NEAREST_KEY_DIRECTION.set(order);
         let found = on_miss.run(|| self.0.get(key).map(drop));
         let bound = NEAREST_KEY.take();
-        Ok(CacheLookupResult { is_cold: found.transpose().map_err(EngineError::disk)?.is_none(), page_boundary_key: bound })
+        Ok(CacheLookupResult {
+            is_cold: found.transpose().map_err(EngineError::disk)?.is_none(),
+            page_boundary_key: bound,
+        })
     }
 
     /// Starts background reads of about the first `leaves` leaves that a scan of `range` needs.
@@ -177,7 +180,10 @@ impl PageLoader {
         // A descending scan from an unbounded end has no key to look up. It blocks on its first leaf, and reads ahead
         // from there.
         while lookups_left > 0 && (order == Order::Ascending || !key.is_empty()) {
-            let CacheLookupResult { is_cold, page_boundary_key: Some(bound) } = self.look_up(&key, order, on_miss)? else { break };
+            let CacheLookupResult { is_cold, page_boundary_key: Some(bound) } = self.look_up(&key, order, on_miss)?
+            else {
+                break;
+            };
             probe!(Engine, is_cold && key != order.start_position(range), "a scan has several leaves under way");
             lookups_left = lookups_left.saturating_sub(if is_cold { LOOKUPS_PER_LEAF } else { 1 });
             cached = if is_cold { 0 } else { cached + 1 };
@@ -206,7 +212,8 @@ impl PageLoader {
             while let [key, others @ ..] = rest
                 && pages < CONCURRENT_PAGE_READS
             {
-                let CacheLookupResult { is_cold, page_boundary_key: bound } = self.look_up(key, Order::Ascending, OnMiss::ReadAhead)?;
+                let CacheLookupResult { is_cold, page_boundary_key: bound } =
+                    self.look_up(key, Order::Ascending, OnMiss::ReadAhead)?;
                 let same_page = 1 + others.partition_point(|key| bound.as_ref().is_none_or(|bound| **key <= **bound));
                 if is_cold {
                     cold.extend(&rest[..same_page]);

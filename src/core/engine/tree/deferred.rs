@@ -87,7 +87,10 @@ impl Run {
     fn from_bytes(flush: FlushNumber, mut bytes: Vec<u8>) -> Run {
         bytes.shrink_to_fit();
         let run = Run { flush, bytes, sampled_row_offsets: Vec::new() };
-        Run { sampled_row_offsets: run.rows().step_by(ROWS_PER_INDEX_KEY.get()).map(|(offset, _)| offset).collect(), ..run }
+        Run {
+            sampled_row_offsets: run.rows().step_by(ROWS_PER_INDEX_KEY.get()).map(|(offset, _)| offset).collect(),
+            ..run
+        }
     }
 
     /// Decodes a run from the output of [`Self::encoded`]. Returns `None` if the bytes end in the middle of a row.
@@ -113,7 +116,10 @@ impl Run {
     /// Returns the keys of the run that are at least `first`, in ascending order.
     fn keys_from<'a>(&'a self, first: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         let is_before = |offset: &u32| self.rows_at(*offset).next().is_some_and(|(_, row)| row.key < first);
-        let offset = self.sampled_row_offsets[..self.sampled_row_offsets.partition_point(is_before)].last().copied().unwrap_or(0);
+        let offset = self.sampled_row_offsets[..self.sampled_row_offsets.partition_point(is_before)]
+            .last()
+            .copied()
+            .unwrap_or(0);
         self.rows_at(offset).map(|(_, row)| row.key).skip_while(move |key| *key < first)
     }
 }
@@ -158,7 +164,7 @@ pub struct DeferredRows {
 /// The adjacent rows that one flush merges from the sorted runs into the B-tree.
 pub struct Slice {
     pub rows: Vec<(Key, Option<Bytes>)>,
-    pub RowsToMerge: Vec<Span>,
+    pub spans: Vec<Span>,
 }
 
 impl DeferredRows {
@@ -166,8 +172,11 @@ impl DeferredRows {
     /// row of each key, unless it was already merged into the B-tree. `slices` lists the key spans that were merged,
     /// each with the flush that did so.
     pub fn from_runs(runs: Vec<Run>, slices: &[(FlushNumber, Span)], round_start: FlushNumber) -> DeferredRows {
-        let mut all =
-            DeferredRows { runs: runs.into_iter().map(Arc::new).collect(), sweep_start_flush: round_start, ..DeferredRows::default() };
+        let mut all = DeferredRows {
+            runs: runs.into_iter().map(Arc::new).collect(),
+            sweep_start_flush: round_start,
+            ..DeferredRows::default()
+        };
         let mut slots = Vec::new();
         for (number, run) in (0..).zip(&all.runs) {
             slots.extend(run.rows().map(|(offset, row)| Slot::new(number, offset, row.key)));
@@ -193,10 +202,17 @@ impl DeferredRows {
     /// runs if no slot points into them.
     fn with_slots(mut self, mut slots: Vec<Slot>) -> DeferredRows {
         slots.shrink_to_fit();
-        self.sparse_index_keys = slots.iter().step_by(ROWS_PER_INDEX_KEY.get()).map(|slot| Key::new(self.row_at(*slot).key)).collect();
-        let first_run = slots.iter().map(|slot| slot.run).min().unwrap_or(self.first_run_number + self.runs.len() as u32);
+        self.sparse_index_keys =
+            slots.iter().step_by(ROWS_PER_INDEX_KEY.get()).map(|slot| Key::new(self.row_at(*slot).key)).collect();
+        let first_run =
+            slots.iter().map(|slot| slot.run).min().unwrap_or(self.first_run_number + self.runs.len() as u32);
         self.runs.drain(..(first_run - self.first_run_number) as usize);
-        DeferredRows { oldest_flush: self.runs.first().map(|run| run.flush), first_run_number: first_run, slots, ..self }
+        DeferredRows {
+            oldest_flush: self.runs.first().map(|run| run.flush),
+            first_run_number: first_run,
+            slots,
+            ..self
+        }
     }
 
     pub fn len(&self) -> usize {
@@ -251,7 +267,8 @@ impl DeferredRows {
 
     /// Returns the range of indices in `slots` in which `key` would be found, according to the sparse index `fences`.
     fn candidate_slot_range(&self, key: &Key) -> Range<usize> {
-        let from = self.sparse_index_keys.partition_point(|fence| fence <= key).saturating_sub(1) * ROWS_PER_INDEX_KEY.get();
+        let from =
+            self.sparse_index_keys.partition_point(|fence| fence <= key).saturating_sub(1) * ROWS_PER_INDEX_KEY.get();
         from..self.len().min(from + ROWS_PER_INDEX_KEY.get())
     }
 
@@ -295,23 +312,27 @@ impl DeferredRows {
             all.push(Slot::new(number, offset, row.key));
         }
         all.extend(&self.slots[old..]);
-        let mut remaining =
-            DeferredRows { runs: self.runs.clone(), first_run_number: self.first_run_number, bytes, ..DeferredRows::default() };
+        let mut remaining = DeferredRows {
+            runs: self.runs.clone(),
+            first_run_number: self.first_run_number,
+            bytes,
+            ..DeferredRows::default()
+        };
         remaining.runs.push(run);
 
         let count = ((all.len() as f64 * share).ceil() as usize).max(rows_min).min(rows_max).min(all.len());
-        let first_later =
-            remaining.first_run_number + remaining.runs.partition_point(|run| run.flush <= self.sweep_start_flush) as u32;
+        let first_later = remaining.first_run_number
+            + remaining.runs.partition_point(|run| run.flush <= self.sweep_start_flush) as u32;
         let next = all.iter().position(|slot| slot.run < first_later);
         let first = next.unwrap_or(0);
         let end = all.len().min(first + count);
         let wrapped = (first + count).saturating_sub(all.len());
         remaining.sweep_start_flush = if next.is_some() && end < all.len() { self.sweep_start_flush } else { flush };
 
-        let mut slice = Slice { rows: Vec::with_capacity(count), RowsToMerge: Vec::new() };
+        let mut slice = Slice { rows: Vec::with_capacity(count), spans: Vec::new() };
         for part in [&all[..wrapped], &all[first..end]] {
             let key = |slot: &Slot| Key::new(remaining.row_at(*slot).key);
-            slice.RowsToMerge.extend(part.first().map(key).zip(part.last().map(key)));
+            slice.spans.extend(part.first().map(key).zip(part.last().map(key)));
             for row in part.iter().map(|slot| remaining.row_at(*slot)) {
                 bytes -= row.bytes();
                 slice.rows.push((Key::new(row.key), row.value.map(Bytes::copy_from_slice)));

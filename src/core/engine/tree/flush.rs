@@ -351,7 +351,7 @@ impl Flush {
         self.dense_row_flags = vec![false; keys.start];
         self.dense_row_flags.extend(moved.iter().map(|(_, is_dense)| is_dense));
         self.rows.splice(keys.start..keys.start, moved.into_iter().map(|(row, _)| row));
-        (self.next_row, self.phase) = (0, FlushPhase::WriteTree(run, slice.RowsToMerge, Arc::new(remaining)));
+        (self.next_row, self.phase) = (0, FlushPhase::WriteTree(run, slice.spans, Arc::new(remaining)));
         Ok(())
     }
 
@@ -381,7 +381,8 @@ impl Flush {
         let mut free = Vec::new();
         if has_pointers && is_last {
             let oldest = remaining.oldest_flush.unwrap_or(FlushNumber::MAX);
-            runs::save(self.number, run, (remaining.sweep_start_flush, spans), &transaction).map_err(EngineError::disk)?;
+            runs::save(self.number, run, (remaining.sweep_start_flush, spans), &transaction)
+                .map_err(EngineError::disk)?;
             planted!(
                 DeleteDeferredRowsEarly,
                 runs::remove_before(self.number, &transaction).map_err(EngineError::disk)?
@@ -394,7 +395,8 @@ impl Flush {
         if has_pointers {
             tree.extents.save(&transaction).map_err(EngineError::disk)?;
         }
-        let frees_much = is_first && tree.last_flush_replaced_bytes as u64 >= tree.file_bytes / FILE_TO_ALLOCATOR_STATE_RATIO;
+        let frees_much =
+            is_first && tree.last_flush_replaced_bytes as u64 >= tree.file_bytes / FILE_TO_ALLOCATOR_STATE_RATIO;
         planted!(MarkFlushCompleteEarly, let frees_much = true);
         match frees_much || is_last {
             // Quick repair lets redb open the file immediately after a crash, however large it is.

@@ -139,9 +139,8 @@ impl FlushedTables {
         }
         match self.index.as_ref().filter(|index| index.is_complete()) {
             Some(index) => found.add_stored(index.keys().cursor(start, found.end()), |_| true),
-            None => {
-                found.add_stored(self.btree_table(Table::Data).cursor(start, found.end()), index::stored_row_needs_indexing)
-            }
+            None => found
+                .add_stored(self.btree_table(Table::Data).cursor(start, found.end()), index::stored_row_needs_indexing),
         }
     }
 

@@ -51,8 +51,11 @@ impl Index {
     /// Opens the index of rows with locks and TTLs. Returns `None` if the file has no such index.
     pub fn open(transaction: &Arc<ReadTransaction>) -> Result<Option<Index>, EngineError> {
         let Some(keys) = TreeTable::open(transaction, KEYS_WITH_METADATA_TABLE, Table::Data)? else { return Ok(None) };
-        let next =
-            transaction.open_table(INDEX_BUILD_CURSOR).map_err(EngineError::disk)?.get_owned(()).map_err(EngineError::disk)?;
+        let next = transaction
+            .open_table(INDEX_BUILD_CURSOR)
+            .map_err(EngineError::disk)?
+            .get_owned(())
+            .map_err(EngineError::disk)?;
         Ok(Some(Index { keys, first_unindexed_key: next.map(|key| key.value().to_vec()) }))
     }
 

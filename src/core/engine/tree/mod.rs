@@ -176,7 +176,8 @@ impl Tree {
         let begin_read = |database: &Database| database.begin_read().map_err(EngineError::disk);
         let mut merge = RunMerger::new(&begin_read(&self.database)?).map_err(EngineError::disk)?;
         loop {
-            let rows = merge.take(&begin_read(&self.database)?, self.options.segment_rows).map_err(EngineError::disk)?;
+            let rows =
+                merge.take(&begin_read(&self.database)?, self.options.segment_rows).map_err(EngineError::disk)?;
             let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
             transaction.set_quick_repair(true);
             write_rows_prefetched(&transaction, (&rows, &[]), &self.tables, &mut self.extents, &self.health)?;

@@ -106,7 +106,8 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         pointers.retain(|(pointer, _)| u64::from(pointer.bytes) < BYTES_MAX.get());
         pointers.sort_unstable_by_key(|(pointer, _)| pointer.offset);
         let mut cold_runs = Vec::new();
-        let runs = pointers.chunk_by(|(a, _), (b, _)| (end(a)..=end(a) + COALESCED_READ_GAP_BYTES_MAX).contains(&b.offset));
+        let runs =
+            pointers.chunk_by(|(a, _), (b, _)| (end(a)..=end(a) + COALESCED_READ_GAP_BYTES_MAX).contains(&b.offset));
         for run in runs {
             if !self.read_adjacent(run, false)? {
                 cold_runs.push(run);

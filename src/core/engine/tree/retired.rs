@@ -25,7 +25,7 @@ pub struct RetiredExtentsAndFiles {
     current_version: TreeVersion,
     versions: BTreeMap<TreeVersion, Weak<FlushedTables>>,
     /// The offset of each freed extent, with the range of versions that can read it.
-    RetiredStorage: BTreeMap<u64, Range<TreeVersion>>,
+    extents: BTreeMap<u64, Range<TreeVersion>>,
     replaced_files: Vec<ReplacedFile>,
     /// The first version of the tree (each flush creates one) that uses the current redb file. Older versions use files
     /// that a rewrite has replaced.
@@ -52,20 +52,21 @@ impl RetiredExtentsAndFiles {
         planted!(FreeExtentUnderOpenReadView, let tables = Weak::new());
         self.versions.insert(self.current_version, tables);
         self.current_version = self.current_version.next();
-        self.RetiredStorage.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.current_version)));
+        self.extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.current_version)));
     }
 
     /// Retires `database`, a replaced file that occupies `bytes` on disk. The current version is the first that does
     /// not use it.
     pub fn retire_file(&mut self, database: Database, bytes: u64) {
-        let versions = std::mem::replace(&mut self.first_version_of_current_file, self.current_version)..self.current_version;
+        let versions =
+            std::mem::replace(&mut self.first_version_of_current_file, self.current_version)..self.current_version;
         self.replaced_files.push(ReplacedFile { _database: database, bytes, versions });
     }
 
     /// Registers the unused extents of the value log that start at `offsets`. No version of the tree refers to them, so
     /// they can be released immediately.
     pub fn add_unused_extents(&mut self, offsets: Vec<u64>) {
-        self.RetiredStorage.extend(offsets.into_iter().map(|offset| (offset, TreeVersion(0)..TreeVersion(0))));
+        self.extents.extend(offsets.into_iter().map(|offset| (offset, TreeVersion(0)..TreeVersion(0))));
     }
 
     pub fn bytes_of_files(&self) -> u64 {
@@ -89,7 +90,7 @@ impl RetiredExtentsAndFiles {
     /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unreferenced`]
     /// would release it.
     pub fn has_unreferenced(&self) -> bool {
-        let mut versions = self.RetiredStorage.values().chain(self.replaced_files.iter().map(|file| &file.versions));
+        let mut versions = self.extents.values().chain(self.replaced_files.iter().map(|file| &file.versions));
         versions.any(|versions| !is_held_by_view(&self.versions, versions))
     }
 
@@ -98,7 +99,7 @@ impl RetiredExtentsAndFiles {
     pub fn take_unreferenced(&mut self) -> Vec<u64> {
         self.versions.retain(|_, tables| tables.strong_count() > 0);
         self.replaced_files.retain(|file| is_held_by_view(&self.versions, &file.versions));
-        self.RetiredStorage
+        self.extents
             .extract_if(.., |_, versions| !is_held_by_view(&self.versions, versions))
             .map(|(offset, _)| offset)
             .collect()

@@ -24,9 +24,9 @@ use crate::{
         tree::{
             files::{create_database, temp_path},
             flushed::FlushedTables,
-            index::{KEYS_WITH_METADATA_TABLE, Index},
+            index::{Index, KEYS_WITH_METADATA_TABLE},
             rows::{ROW_OVERHEAD_BYTES, Row, write_rows},
-            runs::{RUNS, MERGED_SPANS_TABLE},
+            runs::{MERGED_SPANS_TABLE, RUNS},
             wal_position::{STARTUP_COUNT_TABLE, WAL_POSITION},
         },
         value_log::extents::EXTENTS,

@@ -3,7 +3,8 @@
 use redb::{Database, ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
 
 use crate::engine::{
-    EngineError, REDB_ONLY_FORMAT_VERSION, Table, numbers::BatchNumber, tree::format::put_format, wal::file::WalPosition,
+    EngineError, REDB_ONLY_FORMAT_VERSION, Table, numbers::BatchNumber, tree::format::put_format,
+    wal::file::WalPosition,
 };
 
 /// The redb table that holds the WAL position (batch number and checksum) of the last batch in the file.

@@ -64,9 +64,10 @@ impl Extents {
         let mut end = 0;
         for row in transaction.open_table(EXTENTS)?.iter()? {
             let (offset, (bytes, live_bytes, flush)) = row.map(|(offset, extent)| (offset.value(), extent.value()))?;
-            extents
-                .used
-                .insert(offset, Extent { bytes, live_bytes, last_touched_by_flush: FlushNumber(flush), first_version: TreeVersion(0) });
+            extents.used.insert(
+                offset,
+                Extent { bytes, live_bytes, last_touched_by_flush: FlushNumber(flush), first_version: TreeVersion(0) },
+            );
             if end < offset {
                 extents.free.insert(end, offset - end);
             }
@@ -120,7 +121,8 @@ impl Extents {
         let used_end = self.used.range(..end).next_back().map(|(offset, extent)| offset + extent.bytes);
         let free_end = self.free.range(..end).next_back().map(|(offset, bytes)| offset + bytes);
         assert!(used_end.max(free_end) <= Some(start), "the extent {start}..{end} overlaps another one");
-        self.used.insert(start, Extent { bytes: end - start, live_bytes: 0, last_touched_by_flush: flush, first_version });
+        self.used
+            .insert(start, Extent { bytes: end - start, live_bytes: 0, last_touched_by_flush: flush, first_version });
         self.dirty.insert(start);
     }
 
@@ -179,8 +181,10 @@ impl Extents {
     /// Frees the extents that predate flush `before` and have no live records. Returns the offset of each, and the
     /// first tree version that could point into it.
     pub fn free_empty(&mut self, before: FlushNumber) -> Vec<(u64, TreeVersion)> {
-        let empty: Vec<_> =
-            self.used.extract_if(.., |_, extent| extent.live_bytes == 0 && extent.last_touched_by_flush < before).collect();
+        let empty: Vec<_> = self
+            .used
+            .extract_if(.., |_, extent| extent.live_bytes == 0 && extent.last_touched_by_flush < before)
+            .collect();
         self.free.extend(empty.iter().map(|(offset, extent)| (*offset, extent.bytes)));
         self.dirty.extend(empty.iter().map(|(offset, _)| offset));
         empty.into_iter().map(|(offset, extent)| (offset, extent.first_version)).collect()
@@ -191,7 +195,9 @@ impl Extents {
         let mut table = transaction.open_table(EXTENTS)?;
         for offset in std::mem::take(&mut self.dirty) {
             match self.used.get(&offset) {
-                Some(extent) => table.insert(offset, (extent.bytes, extent.live_bytes, extent.last_touched_by_flush.0))?,
+                Some(extent) => {
+                    table.insert(offset, (extent.bytes, extent.live_bytes, extent.last_touched_by_flush.0))?
+                }
                 None => table.remove(offset)?,
             };
         }

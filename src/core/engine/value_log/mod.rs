@@ -123,7 +123,11 @@ impl StoredValue<'_> {
 
 /// Encodes a value for inline storage in redb, escaping it if it could be mistaken for a pointer.
 pub fn escape(value: Bytes) -> Bytes {
-    if value.starts_with(&POINTER_OR_ESCAPE_PREFIX) { [&POINTER_OR_ESCAPE_PREFIX[..], &[ESCAPED_VALUE_BYTE], &value].concat().into() } else { value }
+    if value.starts_with(&POINTER_OR_ESCAPE_PREFIX) {
+        [&POINTER_OR_ESCAPE_PREFIX[..], &[ESCAPED_VALUE_BYTE], &value].concat().into()
+    } else {
+        value
+    }
 }
 
 pub fn record_bytes(key: &[u8], value_bytes: usize) -> u64 {

@@ -41,7 +41,9 @@ pub fn resolve_hints<'a>(
     hints.retain_mut(|(index, source)| {
         last = last.filter(|(known, _)| *known == source.entry);
         let (_, entry) = *last.get_or_insert_with(|| (source.entry, source.entry(changes, &earlier)));
-        let value = rows.get_index(*index).and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= REFERENCED_ROW_BYTES_MIN));
+        let value = rows
+            .get_index(*index)
+            .and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= REFERENCED_ROW_BYTES_MIN));
         let exact =
             entry.zip(value).and_then(|(entry, row)| locate_value_end(&row[INLINE_PREFIX_BYTES..], entry, *source));
         exact.map(|exact| *source = exact).is_some()
@@ -56,7 +58,8 @@ pub fn resolve_hints<'a>(
 fn locate_value_end(tail: &[u8], entry: &[u8], command: EntryPosition) -> Option<EntryPosition> {
     let before = &entry[..entry.len().checked_sub(command.bytes_after as usize)?];
     let end = tail.last_chunk::<VALUE_SEARCH_SUFFIX_BYTES>()?;
-    let more = before.windows(VALUE_SEARCH_SUFFIX_BYTES).rev().take(TRAILER_BYTES_MAX + 1).position(|bytes| bytes == end)?;
+    let more =
+        before.windows(VALUE_SEARCH_SUFFIX_BYTES).rev().take(TRAILER_BYTES_MAX + 1).position(|bytes| bytes == end)?;
     let position = EntryPosition { bytes_after: command.bytes_after + more as u32, ..command };
     (position.referenced_bytes(entry, tail.len())? == tail).then_some(position)
 }

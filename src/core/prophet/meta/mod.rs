@@ -28,13 +28,12 @@ mod users;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
-
 pub use command::{Command, Reply};
 use invariants::MetaBeforeCommand;
 use rows::{LAST_BACKUP, LAST_RESTORE_POINT, MEMBER};
+use serde::{Deserialize, Serialize};
 pub(super) use stores::build_too_old_error;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{by_store::ShardsByStore, locations};
 use crate::{

@@ -7,7 +7,7 @@ use crate::{
     migrate,
     probe::probe,
     types::Layout,
-    wire::{ClusterKnowledge, MemberInfo, ClusterPolicy, StoreInfo, StoreState},
+    wire::{ClusterKnowledge, ClusterPolicy, MemberInfo, StoreInfo, StoreState},
 };
 
 /// Number of ids to skip when one surviving member rebuilds Prophet after a quorum loss. More than the lost members can

@@ -68,7 +68,8 @@ impl Prophet {
         let is_confirmed = self.pending_recoveries().next().is_none();
         let last = self.leader.get_mut().replace_recovery_round(None).expect("the round was started above");
         self.report_stalled_recoveries(&last);
-        let RecoveryPlan { recoveries, blocked_shards: blocked, without_quorum, gaps, is_every_key_recovered: is_done } = self.plan_recoveries(&last);
+        let RecoveryPlan { recoveries, blocked_shards: blocked, without_quorum, gaps, is_every_key_recovered: is_done } =
+            self.plan_recoveries(&last);
         // Keep asking the stores whether they have data of the shards that are about to be recreated. A store that is
         // asked about a shard and lacks it ignores vote requests for that shard, so the old replicas cannot elect a
         // leader before the recovery is executed.

@@ -100,7 +100,8 @@ impl Prophet {
                     plan.blocked_shards.push((shard.id, "no leader has reported it since Prophet's recovery".into()));
                     undecided.push(shard.range.clone());
                 } else if left_neighbour == LeftNeighbour::QuorumLost {
-                    plan.blocked_shards.push((shard.id, "no leader reports it, and a lost shard may have absorbed it".into()));
+                    plan.blocked_shards
+                        .push((shard.id, "no leader reports it, and a lost shard may have absorbed it".into()));
                 }
                 continue;
             }

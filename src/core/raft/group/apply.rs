@@ -147,7 +147,8 @@ impl<M: Machine> Group<M> {
         let extra_bytes = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
         self.apply_queue.count_row_reads(extra_bytes);
         if machine.take_applied_timestamp_flag() {
-            out.last_timestamped_entry = Some(TimestampedEntry { index: entry.index, term: entry.term, is_snapshot: false });
+            out.last_timestamped_entry =
+                Some(TimestampedEntry { index: entry.index, term: entry.term, is_snapshot: false });
         }
         let events = machine.take_events();
         if !events.is_empty() && self.raft.state == StateRole::Leader {

@@ -120,7 +120,9 @@ impl ApplyQueue {
     /// a value.
     #[inline]
     fn waits_for_store(&self) -> bool {
-        self.shard_awaiting_free_range.is_some() || self.is_cold() || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
+        self.shard_awaiting_free_range.is_some()
+            || self.is_cold()
+            || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
     }
 
     /// Returns whether this ready cycle must stop applying entries.
@@ -293,8 +295,13 @@ impl ApplyQueue {
     pub fn stall_on_corrupt_value(&mut self, key: Bytes, earlier: Option<Box<CorruptValueStall>>) {
         probe!(Corruption, "a replica stalls at an entry that needs a damaged value");
         let needs_snapshot = earlier.is_some_and(|earlier| earlier.key == key && earlier.needs_snapshot);
-        let stall =
-            CorruptValueStall { key, may_retry: false, needs_snapshot, awaits_lost_key_deletion: false, must_discard_corrupt_row: false };
+        let stall = CorruptValueStall {
+            key,
+            may_retry: false,
+            needs_snapshot,
+            awaits_lost_key_deletion: false,
+            must_discard_corrupt_row: false,
+        };
         self.stall = Some(Box::new(stall));
     }
 

@@ -48,7 +48,8 @@ impl<M: Machine> Group<M> {
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote if message.commit > committed => {
                 // Subtract one to get the sender's current term, because a pre-vote request carries that term plus one.
-                self.log_fork_check.divergence_proof_term_min = self.log_fork_check.divergence_proof_term_min.max(message.term - 1);
+                self.log_fork_check.divergence_proof_term_min =
+                    self.log_fork_check.divergence_proof_term_min.max(message.term - 1);
             }
             MessageType::MsgAppend
                 if message.index <= committed

@@ -223,7 +223,9 @@ impl<M: Machine> Group<M> {
         let range = machine.filter(|_| may_create).and_then(M::range).cloned();
         // raft-rs has no quiesce flag, so set ours on the heartbeats of the ready cycle in which the leader quiesced.
         let quiesce_index = match kind {
-            MessageType::MsgHeartbeat if self.quiescence.has_unsent_quiesce_heartbeats && self.quiescence.is_quiesced => {
+            MessageType::MsgHeartbeat
+                if self.quiescence.has_unsent_quiesce_heartbeats && self.quiescence.is_quiesced =>
+            {
                 Some(self.raft.raft_log.last_index())
             }
             MessageType::MsgHeartbeatResponse if self.quiescence.is_quiesced => Some(self.apply_state.applied),

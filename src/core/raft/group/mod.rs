@@ -26,22 +26,15 @@ mod snapshot;
 mod stall;
 mod witness;
 
-pub(crate) use apply_queue::PrefetchOutcome;
-pub use fork::LogDivergence;
-pub(crate) use majority::keeps_live_majority;
-pub use snapshot::SnapshotVerdict;
-
-use self::{
-    apply_queue::ApplyQueue, arrivals::AppendArrival, cold::LogPrefetch, fence::ReadFence, hashes::RecentHashes,
-    leader_change::LeaderChange, peers::Peers, quiescence::Quiescence, rounds::QuorumCheck,
-};
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
+pub(crate) use apply_queue::PrefetchOutcome;
 use bytes::Bytes;
+pub use fork::LogDivergence;
+pub(crate) use majority::keeps_live_majority;
 use protobuf::Message as _;
 use raft::{
     StateRole,
@@ -49,8 +42,13 @@ use raft::{
         ConfChange, ConfChangeType, ConfState, Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata,
     },
 };
+pub use snapshot::SnapshotVerdict;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use self::{
+    apply_queue::ApplyQueue, arrivals::AppendArrival, cold::LogPrefetch, fence::ReadFence, hashes::RecentHashes,
+    leader_change::LeaderChange, peers::Peers, quiescence::Quiescence, rounds::QuorumCheck,
+};
 use super::{
     ApplyState, GroupConfig, Machine, MemberChange, Outcome, Refused, RowAccess,
     log::{FetchRequest, Log},

@@ -38,7 +38,8 @@ impl<M: Machine> Group<M> {
         let term = term + RECOVERY_TERM_AND_INDEX_JUMP;
         let index = index + RECOVERY_TERM_AND_INDEX_JUMP;
         let first = ApplyState::initial(peer.replica, &[peer], machine.encode_metadata());
-        let row = ApplyState { applied: index, truncated_index: index, applied_term: term, truncated_term: term, ..first };
+        let row =
+            ApplyState { applied: index, truncated_index: index, applied_term: term, truncated_term: term, ..first };
         row.write(shard, batch);
         Log::write_hard_state_at(shard, term, index, batch);
     }

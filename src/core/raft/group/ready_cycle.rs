@@ -47,7 +47,9 @@ impl<M: Machine> Group<M> {
         let (change_type, replica) = match change {
             MemberChange::Put(peer) if peer.role == PeerRole::Voter => (ConfChangeType::AddNode, peer.replica),
             MemberChange::Put(peer) => (ConfChangeType::AddLearnerNode, peer.replica),
-            MemberChange::Remove(replica) if replica == self.apply_state.replica => return Err(Refused::LeaderRemovesItself),
+            MemberChange::Remove(replica) if replica == self.apply_state.replica => {
+                return Err(Refused::LeaderRemovesItself);
+            }
             MemberChange::Remove(replica) if !self.may_remove(replica) => return Err(Refused::WouldLoseQuorum),
             MemberChange::Remove(replica) => (ConfChangeType::RemoveNode, replica),
         };
@@ -237,7 +239,11 @@ impl<M: Machine> Group<M> {
         let raft = &self.raft;
         let index = raft.raft_log.committed;
         let term = raft.term;
-        if !self.is_observed_by_simulator || index <= self.reported_commit || !self.is_leader() || !raft.commit_to_current_term() {
+        if !self.is_observed_by_simulator
+            || index <= self.reported_commit
+            || !self.is_leader()
+            || !raft.commit_to_current_term()
+        {
             return None;
         }
         self.reported_commit = index;
@@ -261,13 +267,16 @@ impl<M: Machine> Group<M> {
             let mut reads = 0;
             while let Some((token, command, row_access)) = queued.next_if(|(_, command, row_access)| {
                 bytes == 0
-                    || bytes + command.len() as u64 <= self.config.batch_bytes_max && *row_access != RowAccess::ImportsShardRows
+                    || bytes + command.len() as u64 <= self.config.batch_bytes_max
+                        && *row_access != RowAccess::ImportsShardRows
             }) {
                 bytes += command.len() as u64;
                 tokens.push(token);
                 commands.push(Bytes::from(command));
                 reads += u32::from(row_access == RowAccess::Reads);
-                if matches!(row_access, RowAccess::CopiesOldValue | RowAccess::ImportsShardRows) || reads == ENTRY_ROW_READS_MAX.get() {
+                if matches!(row_access, RowAccess::CopiesOldValue | RowAccess::ImportsShardRows)
+                    || reads == ENTRY_ROW_READS_MAX.get()
+                {
                     break;
                 }
             }

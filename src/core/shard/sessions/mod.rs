@@ -79,7 +79,7 @@ impl SessionSummary {
         let used = entries.iter().map(|entry| entry.number).fold(self.stale_number_max, u64::max);
         if sequence.number <= used {
             probe!(Retries, "a shard refuses an old number of a session");
-            return Ok(Err(StaleSequenceNumber { StaleSequenceNumber: used.saturating_add(1) }));
+            return Ok(Err(StaleSequenceNumber { next: used.saturating_add(1) }));
         }
         Ok(Ok(None))
     }
@@ -166,7 +166,11 @@ impl SessionSummary {
 
     /// Returns the summary for a shard that keeps none of these sessions, but rejects all their sequence numbers.
     pub fn all_expired(self) -> SessionSummary {
-        SessionSummary { stale_number_max: self.highest_number, highest_number: self.highest_number, ..SessionSummary::default() }
+        SessionSummary {
+            stale_number_max: self.highest_number,
+            highest_number: self.highest_number,
+            ..SessionSummary::default()
+        }
     }
 
     /// Returns whether the entry count and checksum in this summary match `table`.

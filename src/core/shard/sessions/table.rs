@@ -91,7 +91,9 @@ impl SessionTable {
             }
         }
         let mut shared_floor = 0;
-        for (owner, entry) in self.newest_first(|owner| owner == owner.expired_sessions_key()).into_iter().skip(USER_SEQUENCE_FLOORS_KEPT) {
+        for (owner, entry) in
+            self.newest_first(|owner| owner == owner.expired_sessions_key()).into_iter().skip(USER_SEQUENCE_FLOORS_KEPT)
+        {
             self.0.remove(&owner);
             shared_floor = shared_floor.max(entry.number);
         }

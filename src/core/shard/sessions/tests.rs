@@ -17,7 +17,11 @@ struct Shard {
 }
 
 impl Shard {
-    fn find_earlier_result(&self, sequence: Sequence, batch: &Batch) -> Result<Option<ConditionResult>, StaleSequenceNumber> {
+    fn find_earlier_result(
+        &self,
+        sequence: Sequence,
+        batch: &Batch,
+    ) -> Result<Option<ConditionResult>, StaleSequenceNumber> {
         self.sessions.find(self.id, sequence, WriteId::in_session(sequence, &()).bytes(), batch).unwrap()
     }
 
@@ -77,7 +81,7 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
                         assert!(executed.contains(&sequence.number), "seed {seed}: {sequence:?} never ran");
                         retries += 1;
                     }
-                    Err(StaleSequenceNumber { StaleSequenceNumber: next }) => {
+                    Err(StaleSequenceNumber { next }) => {
                         assert_eq!(shard.find_earlier_result(Sequence { number: next, ..sequence }, batch), Ok(None));
                         refusals += 1;
                     }

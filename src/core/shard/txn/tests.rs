@@ -22,7 +22,8 @@ fn applied_transaction_does_not_retain_its_log_entry() {
     drop(sharing);
     assert!(!entry.is_unique());
 
-    let reply = machine.apply_txn(op, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut batch).unwrap();
+    let reply =
+        machine.apply_txn(op, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut batch).unwrap();
     // The raft group drains the row changes after each command.
     machine.changes.clear();
     assert!(matches!(&reply, Reply::Transacted(done) if done.expiries.len() == 1) && machine.watch_events.len() == 1);

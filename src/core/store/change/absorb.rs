@@ -62,7 +62,9 @@ impl Absorptions {
     /// are free, or the replicas that still own them can be destroyed.
     #[inline]
     pub fn has_work(&self, arbiter: &MergeRangeClaimChecker) -> bool {
-        let can_proceed = |shard, right| arbiter.is_merged_range_free(shard, right) || !arbiter.replicas_to_destroy_for(right).is_empty();
+        let can_proceed = |shard, right| {
+            arbiter.is_merged_range_free(shard, right) || !arbiter.replicas_to_destroy_for(right).is_empty()
+        };
         self.shards_awaiting_free_range
             .keys()
             .any(|shard| arbiter.awaited_merge_source(*shard).is_some_and(|right| can_proceed(*shard, right)))
@@ -137,7 +139,8 @@ impl MergeRangeClaimChecker<'_> {
             version <= right.epoch.version
         };
         let mut owners = self.keys.shards_in(&right.range);
-        owners.retain(|owner| version(*owner).is_some_and(is_old) && !self.quorum_loss_recoveries.needs_rows_of(*owner));
+        owners
+            .retain(|owner| version(*owner).is_some_and(is_old) && !self.quorum_loss_recoveries.needs_rows_of(*owner));
         owners
     }
 
@@ -156,8 +159,11 @@ pub fn precheck_absorb(
     replicas: &Replicas,
 ) -> Option<DataReply> {
     let own = replicas.group(shard)?.machine()?;
-    let right_machine =
-        if is_status_check { KvMachine::decode(&right.encoded_state_machine).ok() } else { KvMachine::from_frozen(right) };
+    let right_machine = if is_status_check {
+        KvMachine::decode(&right.encoded_state_machine).ok()
+    } else {
+        KvMachine::from_frozen(right)
+    };
     let invalid = |reason: &str| Some(DataReply::Refused(Refusal::invalid(reason.into())));
     let Some(right) = right_machine.as_ref().map(KvMachine::shard).filter(|right| right.is_valid()) else {
         return invalid("the rows of the frozen shard do not match its checksum");

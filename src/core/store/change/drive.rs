@@ -114,8 +114,11 @@ impl Store {
             "a leader applies a split that an earlier leader proposed"
         );
         planted!(ManyFirstLeaders, let was_proposed_here = was_proposed_here || is_leader);
-        let first_leader =
-            if was_proposed_here { Some(FirstLeader::WithoutElection) } else { is_leader.then_some(FirstLeader::Campaign) };
+        let first_leader = if was_proposed_here {
+            Some(FirstLeader::WithoutElection)
+        } else {
+            is_leader.then_some(FirstLeader::Campaign)
+        };
         let parent = &mut self.replicas[left_id];
         let clock = parent.ttl.clock;
         let histories = parent.histories.split(&kept, Some(&shard));
@@ -157,7 +160,8 @@ impl Store {
                 Ok(Some(MergeAction::Done) | None) => {}
                 Ok(Some(MergeAction::TooLarge)) => self.replicas[shard].idle = None,
                 Ok(Some(MergeAction::Freeze { epoch_version, stats })) => {
-                    let token = self.propose(shard, &Command::Freeze { epoch_version, stats }, Proposer::FreezeForMerge);
+                    let token =
+                        self.propose(shard, &Command::Freeze { epoch_version, stats }, Proposer::FreezeForMerge);
                     self.jobs.merges.on_proposed(shard, token, &mut self.cx);
                 }
                 Err(EngineError::CorruptValue(_)) => {
@@ -192,7 +196,11 @@ impl Store {
     }
 
     pub(in crate::store) fn merge_key_arbiter(&self) -> MergeRangeClaimChecker<'_> {
-        MergeRangeClaimChecker { replicas: &self.replicas, keys: &self.cx.keys, quorum_loss_recoveries: &self.jobs.recoveries }
+        MergeRangeClaimChecker {
+            replicas: &self.replicas,
+            keys: &self.cx.keys,
+            quorum_loss_recoveries: &self.jobs.recoveries,
+        }
     }
 
     /// Frees the key ranges that replicas need to apply a merge. A replica whose keys are free applies its merge in the

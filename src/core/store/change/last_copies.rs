@@ -48,9 +48,9 @@ impl LastCopyChecks {
         let OperatorCommand { shard, conf_ver, .. } = order;
         let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
             Some(LastCopyCheck { progress: CheckProgress::Done, .. }) => return true,
-            Some(LastCopyCheck { progress: CheckProgress::ResumeAt(key) | CheckProgress::PausedAtKey(key), .. }) => {
-                CheckProgress::ResumeAt(key)
-            }
+            Some(LastCopyCheck {
+                progress: CheckProgress::ResumeAt(key) | CheckProgress::PausedAtKey(key), ..
+            }) => CheckProgress::ResumeAt(key),
             None => CheckProgress::ResumeAt(Vec::new()),
         };
         self.0.insert(shard, LastCopyCheck { conf_ver, order: (order, now), progress });

@@ -198,7 +198,8 @@ impl Merges {
             self.abort(shard, "has changed its leader or key range", &mut cx.out);
             return Ok(MergeAction::Done);
         };
-        let is_pinned = || machine.is_start_key_pinned() || cx.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
+        let is_pinned =
+            || machine.is_start_key_pinned() || cx.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
         let must_keep_boundary = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
         planted!(MergePinned, let must_keep_boundary = false);
         if must_keep_boundary {

@@ -48,7 +48,10 @@ impl Store {
                 && voters.len() <= self.cx.config.settings.max_replicas.max(REDUNDANT_VOTERS_MIN)
         };
         if matches!(step, ShardStep::Remove(peer) if peer.replica != group.replica() && is_last(peer))
-            && !self.jobs.last_copy_checks.may_remove_voter(OperatorCommand { shard, conf_ver: current, step }, self.cx.now)
+            && !self
+                .jobs
+                .last_copy_checks
+                .may_remove_voter(OperatorCommand { shard, conf_ver: current, step }, self.cx.now)
         {
             return;
         }
@@ -70,7 +73,9 @@ fn execute_step(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: S
         ShardStep::Remove(peer) => {
             let _ = group.propose(token, &Command::RemovePeer { conf_ver, replica: peer.replica });
         }
-        ShardStep::TransferLeader(peer) if caught_up.contains(&peer.replica) => group.transfer_leadership_if_stable(peer.replica),
+        ShardStep::TransferLeader(peer) if caught_up.contains(&peer.replica) => {
+            group.transfer_leadership_if_stable(peer.replica)
+        }
         ShardStep::TransferLeader(_) => {}
     }
 }

@@ -279,7 +279,12 @@ impl Store {
 
     /// Creates a replica of `target` from the rows that the store kept when it destroyed `replica` (an orphaned range).
     /// Does nothing if another replica or owner conflicts with it; Prophet will repeat the order.
-    fn recover_from_orphaned_range(&mut self, replica: ReplicaId, target: Shard, batch: &mut Batch) -> Result<(), EngineError> {
+    fn recover_from_orphaned_range(
+        &mut self,
+        replica: ReplicaId,
+        target: Shard,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
         let Some(orphan) = self.cx.keys.orphaned_ranges.at_start_of(&target.range, replica) else { return Ok(()) };
         let shared = orphan.range().intersection(&target.range).expect("orphaned range contains the start key");
         let is_id_free =

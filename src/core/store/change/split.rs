@@ -181,7 +181,9 @@ impl Splits {
     /// Returns the number of pending items: split jobs, their proposals, and applied splits whose new replica is not
     /// created yet.
     pub fn len(&self) -> usize {
-        self.jobs.len() + self.jobs.values().filter(|job| job.proposal.is_some()).count() + self.new_shards_proposed_locally.len()
+        self.jobs.len()
+            + self.jobs.values().filter(|job| job.proposal.is_some()).count()
+            + self.new_shards_proposed_locally.len()
     }
 
     /// Returns whether `shard` is being split.

@@ -125,7 +125,9 @@ pub(super) fn owners(view: &View, inspection: &mut Inspection) -> Result<Vec<(Ke
     for row in view.scan(Table::Group, &[], &[])? {
         let (key, row) = row?;
         let shard = shard_of(&key)?;
-        let Ok(installing) = view.get(Table::Install, &key)?.map(|row| decode::<SnapshotInstallRecord>(&row)).transpose() else {
+        let Ok(installing) =
+            view.get(Table::Install, &key)?.map(|row| decode::<SnapshotInstallRecord>(&row)).transpose()
+        else {
             inspection.record_fault(format!("the installation record of {shard} cannot be decoded"));
             continue;
         };

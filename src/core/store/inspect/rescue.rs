@@ -90,7 +90,8 @@ pub fn rescue_past_corrupt_pages(
         match remaining_owners.peek().filter(|(range, _)| range.contains(&key)) {
             Some((_, RangeOwner::Replica(shard, _))) => {
                 let (time, stamp) = times[shard];
-                let ttl = expiry.map(|expiry| RescuedTtl { millis: expiry.saturating_sub(time).max(1), as_of_unix_millis: stamp });
+                let ttl = expiry
+                    .map(|expiry| RescuedTtl { millis: expiry.saturating_sub(time).max(1), as_of_unix_millis: stamp });
                 emit(RescuedItem::Row(key, value, ttl))
             }
             Some((_, RangeOwner::Garbage | RangeOwner::Orphaned | RangeOwner::Installing)) | None => {
@@ -106,7 +107,9 @@ pub fn rescue_past_corrupt_pages(
                 Command::Write(Write { key, edit: Edit::Put(value), .. }, _) => {
                     emit(RescuedItem::UnappliedWrite(key, Some(value)))
                 }
-                Command::Write(Write { key, edit: Edit::Remove, .. }, _) => emit(RescuedItem::UnappliedWrite(key, None)),
+                Command::Write(Write { key, edit: Edit::Remove, .. }, _) => {
+                    emit(RescuedItem::UnappliedWrite(key, None))
+                }
                 Command::Txn(op, _) => match Arc::unwrap_or_clone(op) {
                     TxnOp::Decide(_, settlements) | TxnOp::Settle(_, settlements) => {
                         writes_of(settlements).for_each(&mut emit)

@@ -152,7 +152,8 @@ impl Garbage {
     }
 
     pub fn tick(&mut self, is_data_awaited: bool) {
-        self.grace_ticks = self.grace_ticks.saturating_sub(if is_data_awaited { 1 } else { SNAPSHOT_WAIT_GRACE_FACTOR });
+        self.grace_ticks =
+            self.grace_ticks.saturating_sub(if is_data_awaited { 1 } else { SNAPSHOT_WAIT_GRACE_FACTOR });
     }
 
     /// Returns the garbage ranges whose bounds are known.

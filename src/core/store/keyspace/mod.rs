@@ -155,7 +155,12 @@ impl Store {
     /// Releases the rows of a replica that is being destroyed. Rows within `copied` have another copy and become
     /// garbage, while all others are kept as orphaned ranges. This is the only way in which readable rows may lose
     /// their replica.
-    pub(super) fn discard_or_orphan_rows(&mut self, rows: &OrphanedRange, copied: Option<&KeyRange>, batch: &mut Batch) {
+    pub(super) fn discard_or_orphan_rows(
+        &mut self,
+        rows: &OrphanedRange,
+        copied: Option<&KeyRange>,
+        batch: &mut Batch,
+    ) {
         planted!(DeleteRowsOfMissedSplit, let copied = Some(rows.range()));
         self.keep_as_orphaned(rows, copied, batch);
         if let Some(range) = copied.and_then(|copied| copied.intersection(rows.range())) {
@@ -177,7 +182,8 @@ impl Store {
 
     /// Drops the rows kept from former replicas, wherever Prophet has reported that another replica serves their keys.
     pub(super) fn drop_orphans_served_elsewhere(&mut self, batch: &mut Batch) {
-        for OrphanedKeysServedElsewhere { replica, range } in std::mem::take(&mut self.cx.keys.orphans_served_elsewhere) {
+        for OrphanedKeysServedElsewhere { replica, range } in std::mem::take(&mut self.cx.keys.orphans_served_elsewhere)
+        {
             read_trace::report(|| ReadTrace::OrphanedRangeDropped(range.clone()));
             self.cx.keys.drop_orphaned_ranges(&range, Some(replica), batch);
         }

@@ -57,7 +57,10 @@ impl OrphanedRange {
     pub fn narrowed_to(&self, range: KeyRange) -> OrphanedRange {
         assert!(self.range().covers(&range), "{range:?} is outside the orphaned range {:?}", self.range());
         let shard = Shard { range, ..self.report.shard.clone() };
-        OrphanedRange { report: LeaderlessReplica { shard, ..self.report }, encoded_machine: self.encoded_machine.clone() }
+        OrphanedRange {
+            report: LeaderlessReplica { shard, ..self.report },
+            encoded_machine: self.encoded_machine.clone(),
+        }
     }
 }
 

@@ -32,7 +32,9 @@ pub mod replica;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::replica::{CreatingReplica, FirstLeader, SnapshotInstallRecord, OpenReplica, Quarantined, Replica, ReplicaState, StateKind};
+use self::replica::{
+    CreatingReplica, FirstLeader, OpenReplica, Quarantined, Replica, ReplicaState, SnapshotInstallRecord, StateKind,
+};
 use super::{
     Store,
     change::early_messages::EarlyMessages,
@@ -98,7 +100,8 @@ impl Store {
                 self.destroy_stale_empty_replica(shard, batch);
             }
             match creation {
-                PendingCreation::FirstOfNewShard(Shard { id, .. }) | PendingCreation::AwaitingSnapshot { shard: id, .. }
+                PendingCreation::FirstOfNewShard(Shard { id, .. })
+                | PendingCreation::AwaitingSnapshot { shard: id, .. }
                     if self.replicas.get(id).is_some() => {}
                 // Another replica or a snapshot has taken the key range since the creation was ordered.
                 PendingCreation::FirstOfNewShard(shard) if !self.cx.keys.is_free(shard.id, &shard.range) => {}

@@ -67,7 +67,8 @@ impl Store {
         let keys_max =
             self.cx.config.response_bytes_max as usize / PAGE_BYTES / self.jobs.readers.entry_prefetch_ticks.len();
         let rows = view.prefetcher();
-        let read = move || (ReadOutput::EntryRowsPrefetched(shard), prefetch::entries(&rows, &miss, &entries, keys_max));
+        let read =
+            move || (ReadOutput::EntryRowsPrefetched(shard), prefetch::entries(&rows, &miss, &entries, keys_max));
         self.jobs.readers.submit(ReadQueue::CommittedEntries, Some(shard), read);
     }
 
@@ -75,9 +76,9 @@ impl Store {
     /// cached.
     pub(in crate::store) fn prefetch_log(&mut self, shard: ShardId, miss: Box<CacheMiss>, bytes: u64, view: &View) {
         let rows = view.prefetcher();
-        self.jobs
-            .readers
-            .submit(ReadQueue::Bulk, Some(shard), move || (ReadOutput::LogEntriesPrefetched(shard), prefetch::log(&rows, &miss, bytes)));
+        self.jobs.readers.submit(ReadQueue::Bulk, Some(shard), move || {
+            (ReadOutput::LogEntriesPrefetched(shard), prefetch::log(&rows, &miss, bytes))
+        });
     }
 
     /// Reads a page of `shard` from a pinned view, on a reader thread if they are enabled, and sends the page.

@@ -146,7 +146,9 @@ pub fn prefetch_for_background_work(
             BackgroundWork::Splits
             | BackgroundWork::Garbage
             | BackgroundWork::StaleStagedRows
-            | BackgroundWork::SnapshotInstallations => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Header),
+            | BackgroundWork::SnapshotInstallations => {
+                rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Header)
+            }
         }?;
         // If the cache miss was in the value log, also prefetch that row's value explicitly. The prefetch of row
         // headers above may have skipped the value log, because a header may be longer than its first byte suggests.

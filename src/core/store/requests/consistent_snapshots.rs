@@ -223,7 +223,11 @@ impl ConsistentSnapshots {
             more_locks_from: shard_view.more_locks_from.clone(),
         });
         let time_of = |shard_view: &SnapshotShardView| {
-            Some(ShardViewTime { shard: shard_view.shard, time: shard_view.ttl_clock_millis, ttl_base_unix_millis: shard_view.unix_millis? })
+            Some(ShardViewTime {
+                shard: shard_view.shard,
+                time: shard_view.ttl_clock_millis,
+                ttl_base_unix_millis: shard_view.unix_millis?,
+            })
         };
         let times = Vec::from_iter(snapshot.shard_views.values().filter_map(time_of));
         if times.is_empty() {
@@ -315,7 +319,10 @@ impl ConsistentSnapshots {
         now: Instant,
     ) {
         assert!(!self.is_paused(), "consistent snapshot {snapshot_id}: writes are already paused");
-        invariant!(now >= self.next_pause_allowed_at, "consistent snapshot {snapshot_id} paused writes during the cooldown");
+        invariant!(
+            now >= self.next_pause_allowed_at,
+            "consistent snapshot {snapshot_id} paused writes during the cooldown"
+        );
         invariant!(
             purpose == SnapshotPurpose::SharedByScans
                 || self.admin_reservation.is_none_or(|(own, until)| own == snapshot_id || until <= now),
@@ -417,7 +424,8 @@ impl ConsistentSnapshots {
     /// Handles the result of a read that confirms this store's leadership of one shard in a consistent snapshot. After
     /// the last such read, returns the response to the snapshot coordinator's `Resume` request.
     pub fn confirm_shard_view(&mut self, token: u64, is_confirmed: bool) -> Option<Send> {
-        let snapshot = self.pinned.values_mut().find(|snapshot| snapshot.awaiting_leader_confirmation.contains_key(&token))?;
+        let snapshot =
+            self.pinned.values_mut().find(|snapshot| snapshot.awaiting_leader_confirmation.contains_key(&token))?;
         let shard_view = snapshot.awaiting_leader_confirmation.remove(&token).filter(|_| is_confirmed);
         snapshot.shard_views.extend(shard_view.map(|shard_view| (shard_view.range.start.clone(), shard_view)));
         let ticket = snapshot.ticket.take_if(|_| snapshot.awaiting_leader_confirmation.is_empty())?;
@@ -529,7 +537,14 @@ impl ConsistentSnapshots {
             out.send_before_commit.push(Send::ConsistentSnapshot { ticket, reply: ConsistentSnapshotReply::NotFound });
             return None;
         };
-        Some(SnapshotPageJob { ticket, snapshot_id: id, shard: shard_view.shard, ttl_clock_millis: shard_view.ttl_clock_millis, step, view })
+        Some(SnapshotPageJob {
+            ticket,
+            snapshot_id: id,
+            shard: shard_view.shard,
+            ttl_clock_millis: shard_view.ttl_clock_millis,
+            step,
+            view,
+        })
     }
 
     /// Builds the response from a finished page read. A corrupt row releases the consistent snapshot.
@@ -556,7 +571,9 @@ impl ConsistentSnapshots {
                 ConsistentSnapshotReply::NotFound
             }
             Ok(Err(EngineError::CorruptValue(key))) => match corrupt_values.refusal(&key) {
-                refusal if refusal.cause == RefusalCause::ValueLost => ConsistentSnapshotReply::Lost(refusal.to_string()),
+                refusal if refusal.cause == RefusalCause::ValueLost => {
+                    ConsistentSnapshotReply::Lost(refusal.to_string())
+                }
                 refusal => ConsistentSnapshotReply::RetryLater(refusal.to_string()),
             },
             Ok(Ok(ConsistentSnapshotReply::Page(page))) if let Some(stamp) = stamp => {

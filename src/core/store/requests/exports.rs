@@ -96,7 +96,8 @@ impl Exports {
             return DataReply::Refused(Refusal::overloaded("too many exports are in progress on this store".into()));
         }
         self.started_count += 1;
-        let export = Export { shard, view: PinnedView::new(view), ttl_clock_millis: time, unix_millis, pending_request: None };
+        let export =
+            Export { shard, view: PinnedView::new(view), ttl_clock_millis: time, unix_millis, pending_request: None };
         let before = self.in_progress.insert(self.started_count, export);
         assert!(before.is_none(), "duplicate export number");
         reply
@@ -152,7 +153,15 @@ impl Exports {
             "an export outlives the leadership of its replica"
         );
         let held = PinnedViewId { store: cx.id, incarnation: cx.incarnation, number };
-        ExportPageJob { ticket, view_id: held, shard: export.shard, from, bytes_max, time: export.ttl_clock_millis, view }
+        ExportPageJob {
+            ticket,
+            view_id: held,
+            shard: export.shard,
+            from,
+            bytes_max,
+            time: export.ttl_clock_millis,
+            view,
+        }
     }
 
     /// Builds the response from a finished page read. The last page releases the export's view.

@@ -21,7 +21,11 @@ pub fn check_load(op: &Op, waiting: &PendingDataRequests, config: &StoreConfig) 
         || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. }));
     // Give small writes extra room, so that large ones cannot starve them.
     let limit = config.requests_bytes_max;
-    let limit = if op.bytes() <= limit / SMALL_WRITE_SIZE_DIVISOR { limit + limit / SMALL_WRITE_HEADROOM_DIVISOR } else { limit };
+    let limit = if op.bytes() <= limit / SMALL_WRITE_SIZE_DIVISOR {
+        limit + limit / SMALL_WRITE_HEADROOM_DIVISOR
+    } else {
+        limit
+    };
     if !op.is_read() && !is_exempt && bytes > 0 && bytes + op.bytes() > limit {
         let reason = "too many bytes of writes are pending in this store (limits.memory-max)";
         return Err(Refusal::overloaded(reason.into()));

@@ -205,7 +205,8 @@ impl Replica {
     /// Dequeues the write with the earliest deadline, if the key is free. Drops the queue if it has no writes left.
     pub fn next_queued_write(&mut self, key: &Bytes) -> Option<PendingDataRequest> {
         let shard = self.shard;
-        let queue = self.queue_mut(key).filter(|queue| queue.lock.is_none() && queue.in_flight_lock_request.is_none())?;
+        let queue =
+            self.queue_mut(key).filter(|queue| queue.lock.is_none() && queue.in_flight_lock_request.is_none())?;
         let Some((_, write)) = queue.writes.pop_first() else {
             self.locks.as_mut()?.by_key.remove(key);
             return None;
@@ -308,7 +309,8 @@ impl LockScheduler {
     #[inline]
     pub fn wake_queue_of(&mut self, replica: &mut Replica, request: &PendingDataRequest) {
         let WaitState::DequeuedFrom(key) = &request.wait_state else { return };
-        if let Some(queue) = replica.queue_mut(key).filter(|queue| queue.in_flight_lock_request == Some(request.ticket)) {
+        if let Some(queue) = replica.queue_mut(key).filter(|queue| queue.in_flight_lock_request == Some(request.ticket))
+        {
             queue.in_flight_lock_request = None;
             self.ready_queues.insert((request.shard, key.clone()));
         }

@@ -33,7 +33,9 @@ use crate::{
     shard::{BlockingLock, Command, ProposalContext, ReadBlocker, Reply, ShardView, TxnCommandResult, deduct_wait},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange, Shard, ShardId, ShardRoute, StaleMessage, TraceEvent},
-    wire::{DataReply, DataRequest, FoundValue, Op, OpResult, RangeOp, Refusal, RefusalCause, TxnOp, TxnReply, Written},
+    wire::{
+        DataReply, DataRequest, FoundValue, Op, OpResult, RangeOp, Refusal, RefusalCause, TxnOp, TxnReply, Written,
+    },
 };
 
 /// The maximum number of routes returned in one stale-epoch rejection.
@@ -327,7 +329,7 @@ impl Store {
                 return self.jobs.locks.on_lock_conflict(&mut self.replicas[shard], request, key, &owner, &mut self.cx);
             }
             Outcome::Applied(Reply::Transacted(transacted)) => {
-                let TxnCommandResult { TxnCommandResult: mut response, released_keys, expiries } = *transacted;
+                let TxnCommandResult { mut response, released_keys, expiries } = *transacted;
                 self.add_unix_time(shard, &mut response);
                 let replica = &mut self.replicas[shard];
                 self.jobs.locks.on_txn_applied(replica, &request, &response, released_keys, &mut self.cx);
@@ -375,9 +377,9 @@ impl Store {
                 DataReply::Refused(RefusalCause::IdempotencyKeyReused.into())
             }
             Outcome::Applied(Reply::Invalid(reason)) => DataReply::Refused(Refusal::invalid(reason)),
-            Outcome::Applied(Reply::StaleEpoch(current) | Reply::DescriptorChanged(current)) => {
-                DataReply::Refused(RefusalCause::StaleEpoch(self.routes_for_misrouted_key(Some(&current), op.key())).into())
-            }
+            Outcome::Applied(Reply::StaleEpoch(current) | Reply::DescriptorChanged(current)) => DataReply::Refused(
+                RefusalCause::StaleEpoch(self.routes_for_misrouted_key(Some(&current), op.key())).into(),
+            ),
             Outcome::Refused(refused) => DataReply::Refused(self.replicas.to_refusal(shard, refused)),
             Outcome::Unknown => DataReply::Unknown("leadership was lost before the write was decided".into()),
         };

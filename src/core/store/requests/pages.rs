@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::read::{SCAN_BYTES_MAX, read_export_page};
 use crate::{
     engine::{EngineError, View},
-    shard::{GuardedRow, NotOwned, PinnedValue, ShardView},
+    shard::{GuardedRow, NotOwned, PointInTimeValue, ShardView},
     store::{
         Ticket,
         panic_guard::{ReplicaFault, catch_panic},
@@ -98,7 +98,8 @@ fn read_step(
             })
         }
         ConsistentSnapshotStep::Rows { keys, bytes_max } => {
-            let mut page = ConsistentSnapshotPage { rows: Vec::new(), next: None, end: Bytes::new(), ttl_base_unix_ms: None };
+            let mut page =
+                ConsistentSnapshotPage { rows: Vec::new(), next: None, end: Bytes::new(), ttl_base_unix_ms: None };
             for key in keys {
                 let row = if *bytes < *bytes_max as usize { shard.row(key)?.ok() } else { None };
                 let Some(row) = row else {
@@ -114,7 +115,12 @@ fn read_step(
                 *bytes = keys.iter().map(Bytes::len).sum();
                 let rows =
                     keys.into_iter().map(|key| ConsistentSnapshotRow { key, content: None, writer: None }).collect();
-                ConsistentSnapshotReply::Page(ConsistentSnapshotPage { rows, next, end: Bytes::new(), ttl_base_unix_ms: None })
+                ConsistentSnapshotReply::Page(ConsistentSnapshotPage {
+                    rows,
+                    next,
+                    end: Bytes::new(),
+                    ttl_base_unix_ms: None,
+                })
             })
         }
         _ => unreachable!("step does not read rows"),
@@ -125,7 +131,7 @@ fn read_step(
 /// Converts a row for a snapshot page, and adds its size to `bytes`. Returns `None` if the key has neither a value nor
 /// a write lock.
 fn snapshot_row(key: &Bytes, row: GuardedRow, time: u64, bytes: &mut usize) -> Option<ConsistentSnapshotRow> {
-    let PinnedValue { PointInTimeValue: content, writer } = row.into_point_in_time_value();
+    let PointInTimeValue { content, writer } = row.into_point_in_time_value();
     if content.is_none() && writer.is_none() {
         return None;
     }

@@ -12,8 +12,8 @@ use crate::{
     store::lifecycle::replica::Replica,
     threshold::{Threshold, threshold},
     wire::{
-        DataReply, ExportedPage, FoundValue, ObservedKey, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read, ReadDetail,
-        Span, TxnId, TxnOp, TxnReply,
+        DataReply, ExportedPage, FoundValue, ObservedKey, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read,
+        ReadDetail, Span, TxnId, TxnOp, TxnReply,
     },
 };
 
@@ -81,7 +81,9 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             let has_ttl =
                 |observed: &ObservedKey| observed.found.as_ref().is_some_and(|found| found.millis_left.is_some());
             match shard::read_for_txn(shard, keys, newest, (time, times.expiry_cutoff))? {
-                Ok(observed) if times.now.is_none() && observed.iter().any(has_ttl) => Err(ReadBlocker::LeaderClockUnknown),
+                Ok(observed) if times.now.is_none() && observed.iter().any(has_ttl) => {
+                    Err(ReadBlocker::LeaderClockUnknown)
+                }
                 observed => observed.map(|observed| TxnReply::Observed(observed).into()),
             }
         }
@@ -159,7 +161,13 @@ pub fn read_export_page(
     let page = shard::export(shard, from, SCAN_BYTES_MAX.get().min(bytes_max as usize), on_expiry)?;
     Ok(page.map(|Page { rows, next, shard_end_key: end }| {
         let next = next.filter(|next| *next != end).map(|next| (next, held));
-        DataReply::Done(OpResult::Exported(ExportedPage { rows, end, next, ttls: time.map(|_| ttls), ttl_base_unix_millis: None }))
+        DataReply::Done(OpResult::Exported(ExportedPage {
+            rows,
+            end,
+            next,
+            ttls: time.map(|_| ttls),
+            ttl_base_unix_millis: None,
+        }))
     }))
 }
 

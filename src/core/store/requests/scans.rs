@@ -80,10 +80,9 @@ impl Store {
         times: ReadTimes,
     ) -> Result<Option<Send>, EngineError> {
         let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= DETACH_ROWS_MIN.get());
-        let request =
-            self.cx.waiting.get(token).filter(|request| {
-                is_long(&request.op) && matches!(request.wait_state, WaitState::New | WaitState::LocalRead)
-            });
+        let request = self.cx.waiting.get(token).filter(|request| {
+            is_long(&request.op) && matches!(request.wait_state, WaitState::New | WaitState::LocalRead)
+        });
         let Some(shard) = request.map(|request| request.shard).filter(|_| self.jobs.readers.is_enabled()) else {
             return Ok(None);
         };

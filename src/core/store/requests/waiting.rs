@@ -66,11 +66,13 @@ impl PendingDataRequests {
 
     /// Counts a request that waits outside raft, such as for a lock, towards the load limits, until [`Self::unpark`].
     pub fn park(&mut self, request: &PendingDataRequest) {
-        (self.waiting_outside_raft, self.bytes) = (self.waiting_outside_raft + 1, self.bytes + write_bytes(&request.op));
+        (self.waiting_outside_raft, self.bytes) =
+            (self.waiting_outside_raft + 1, self.bytes + write_bytes(&request.op));
     }
 
     pub fn unpark(&mut self, request: &PendingDataRequest) {
-        (self.waiting_outside_raft, self.bytes) = (self.waiting_outside_raft - 1, self.bytes - write_bytes(&request.op));
+        (self.waiting_outside_raft, self.bytes) =
+            (self.waiting_outside_raft - 1, self.bytes - write_bytes(&request.op));
     }
 
     /// Returns the total size of the pending writes in bytes.
@@ -117,7 +119,10 @@ impl PendingDataRequests {
             self.by_shard
         );
         invariant!(
-            self.leader_times.keys().chain(self.prefetch_counts_by_token.keys()).all(|token| self.by_token.contains_key(token)),
+            self.leader_times
+                .keys()
+                .chain(self.prefetch_counts_by_token.keys())
+                .all(|token| self.by_token.contains_key(token)),
             "leader time or prefetch count outlived its read"
         );
     }

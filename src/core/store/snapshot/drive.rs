@@ -166,7 +166,8 @@ impl Store {
         } else {
             ranges_to_clear(&header, &self.replicas, &self.cx.keys.garbage)
         };
-        let installing = SnapshotInstallRecord { header, id, stage_id, has_deleted_old_rows: is_in_place, to_clear, next_key: None };
+        let installing =
+            SnapshotInstallRecord { header, id, stage_id, has_deleted_old_rows: is_in_place, to_clear, next_key: None };
         installing.write(batch);
         let replica = installing.header.to.replica;
         let index = Group::<KvMachine>::snapshot_index(&installing.header);

@@ -23,7 +23,7 @@ use crate::{
     store::{
         budget::{Budget, delete_within_budget, read_within_budget},
         keyspace::garbage::Garbage,
-        lifecycle::replica::{SnapshotInstallRecord, Replicas},
+        lifecycle::replica::{Replicas, SnapshotInstallRecord},
         panic_guard::catch_replica_fault,
     },
     types::{KeyRange, Shard},

@@ -44,7 +44,9 @@ impl Store {
         if self.cx.cluster_version < ClusterVersion::SAFE_DEFAULTS {
             return Ok(());
         }
-        if let Some(command) = self.jobs.ttls.due_set_clock_command(&mut self.replicas[shard], precedes_timestamp, &self.cx) {
+        if let Some(command) =
+            self.jobs.ttls.due_set_clock_command(&mut self.replicas[shard], precedes_timestamp, &self.cx)
+        {
             self.try_propose(shard, &command, Proposer::ClockUpdate)?;
             self.replicas[shard].ttl.on_clock_proposed();
         }

@@ -96,7 +96,11 @@ impl ExpiryQueue {
             self.by_time.len()
         );
         let sum: usize = self.by_key.keys().map(|key| weight(key)).sum();
-        invariant!(sum == self.total_key_weight, "expiry queue weighs {sum}, but the counter says {}", self.total_key_weight);
+        invariant!(
+            sum == self.total_key_weight,
+            "expiry queue weighs {sum}, but the counter says {}",
+            self.total_key_weight
+        );
     }
 
     /// Returns the earliest expiry in the queue.

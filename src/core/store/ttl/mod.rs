@@ -272,8 +272,9 @@ impl Ttls {
     /// Returns whether the next ready cycle can continue a TTL scan, or has a shard to check for expired keys.
     #[inline]
     pub fn has_work(&self, replicas: &Replicas, readers: &Readers) -> bool {
-        let may_scan =
-            |shard| replicas[shard].ttl.expiries.as_ref().is_some_and(|expiries| !expiries.is_queue_full_of_expired_keys());
+        let may_scan = |shard| {
+            replicas[shard].ttl.expiries.as_ref().is_some_and(|expiries| !expiries.is_queue_full_of_expired_keys())
+        };
         let has_scan = self.scan_cursors.keys().any(|shard| may_scan(*shard) && !self.paused_scans.contains(shard));
         !self.shards_to_check.is_empty() || has_scan && !readers.is_prefetching(BackgroundWork::LeaderScans)
     }
@@ -335,7 +336,9 @@ fn scan_rows(
         // If decoding the header may have required reading the whole value, charge the row's full size to the budget.
         // Otherwise one step of this scan could read more bytes than were prefetched for it, and would keep hitting
         // uncached rows.
-        budget.charge_row(key.len() + if header.may_exceed_preview() { header.bytes } else { header.bytes.min(QUEUED_KEY_BYTES) });
+        budget.charge_row(
+            key.len() + if header.may_exceed_preview() { header.bytes } else { header.bytes.min(QUEUED_KEY_BYTES) },
+        );
         let row = header.row;
         if let Some(lock) = row.lock {
             probe!(Ttls, "a leader finds a hold on its walk");

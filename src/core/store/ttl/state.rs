@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{QUEUE_KEYS_MIN, REMOVALS_IN_FLIGHT_MAX, CLOCK_PROPOSAL_INTERVAL_MILLIS, expiry_queue::ExpiryQueue};
+use super::{CLOCK_PROPOSAL_INTERVAL_MILLIS, QUEUE_KEYS_MIN, REMOVALS_IN_FLIGHT_MAX, expiry_queue::ExpiryQueue};
 use crate::{
     invariant::invariant,
     probe::probe,
@@ -174,8 +174,12 @@ impl ExpiryState {
             return None;
         }
         let expired = self.queue.take_expired(self.ttl_clock_millis, bytes_max);
-        invariant!(expired.iter().all(|(_, expiry)| *expiry < self.ttl_clock_millis), "a key is to be removed before its expiry");
-        let must_write_time = self.must_log_time || self.ttl_clock_millis > logged_time + CLOCK_PROPOSAL_INTERVAL_MILLIS.get();
+        invariant!(
+            expired.iter().all(|(_, expiry)| *expiry < self.ttl_clock_millis),
+            "a key is to be removed before its expiry"
+        );
+        let must_write_time =
+            self.must_log_time || self.ttl_clock_millis > logged_time + CLOCK_PROPOSAL_INTERVAL_MILLIS.get();
         (!expired.is_empty() || must_write_time && self.queue.may_have_keys()).then_some(expired)
     }
 

@@ -171,7 +171,9 @@ impl ConsistentSnapshotCoordinator {
             match self.pause_and_resume(snapshot, |length| ConsistentSnapshotStep::Pause(length, is_admin)).await {
                 Ok(attempt) => attempt,
                 Err(PauseRefusal::RetryLater(reason)) => return Err(unavailable(reason)),
-                Err(PauseRefusal::MustUseSharedSnapshot) => return self.copy_shared(needed, user, is_admin, deadline).await,
+                Err(PauseRefusal::MustUseSharedSnapshot) => {
+                    return self.copy_shared(needed, user, is_admin, deadline).await;
+                }
             };
         let is_complete = attempt.shard_views.covers(needed);
         self.adapt_pause(&attempt, is_complete);
@@ -342,12 +344,15 @@ impl ConsistentSnapshotCoordinator {
                             )
                             .await?
                         {
-                            ConsistentSnapshotReply::CommittedWrites(effects) => new.insert(effects.into_iter().collect()),
+                            ConsistentSnapshotReply::CommittedWrites(effects) => {
+                                new.insert(effects.into_iter().collect())
+                            }
                             _ => return Err(Error::unexpected_reply("a snapshot request")),
                         }
                     }
                 };
-                let effect = effects.get(&key).and_then(Option::as_ref).filter(|effect| effect.reserved_version == version);
+                let effect =
+                    effects.get(&key).and_then(Option::as_ref).filter(|effect| effect.reserved_version == version);
                 if let Some(change) = effect.and_then(|effect| effect.change.as_ref()) {
                     probe!(ConsistentSnapshots, "a cut has a write that only its anchor knows");
                     content = apply_change(content, change);

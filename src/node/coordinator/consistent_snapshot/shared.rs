@@ -71,7 +71,9 @@ pub(crate) struct SharedSnapshotHandle {
 impl Drop for SharedSnapshotHandle {
     fn drop(&mut self) {
         lock(&self.coordinator.cache).remove_reader(self.id);
-        let Some(host) = self.owner_node_address.take() else { return self.coordinator.release_shared_snapshot(self.id) };
+        let Some(host) = self.owner_node_address.take() else {
+            return self.coordinator.release_shared_snapshot(self.id);
+        };
         let router = self.coordinator.router.clone();
         let request = Request::ReleaseSharedSnapshot(self.id);
         let release = async move { drop(router.call_while_responsive(&host, request, STEP_TIMEOUT).await) };
@@ -190,7 +192,8 @@ impl ConsistentSnapshotCoordinator {
         if !was_running {
             self.router.env().spawn("take shared cuts", self.clone().serve_waiting_scans());
         }
-        let shared = within(self.router.env(), self.router.request_deadline() + self.longest_cooldown(), receiver).await;
+        let shared =
+            within(self.router.env(), self.router.request_deadline() + self.longest_cooldown(), receiver).await;
         shared.and_then(Result::ok).unwrap_or_else(|| Err(cooldown_error()))
     }
 
@@ -234,7 +237,8 @@ impl ConsistentSnapshotCoordinator {
     /// Without this step, one store's refusal would waste the pauses of all others.
     async fn announce(&self, id: ConsistentSnapshotId) -> Duration {
         let (stores, _) = self.stores_to_pause_and_skip();
-        let replies = self.call_stores(&stores, id, ConsistentSnapshotStep::AnnounceSharedSnapshot, self.next_pause()).await;
+        let replies =
+            self.call_stores(&stores, id, ConsistentSnapshotStep::AnnounceSharedSnapshot, self.next_pause()).await;
         let cooldowns = replies.into_iter().filter_map(|reply| match reply {
             Some(ConsistentSnapshotReply::RetryAfter(cooldown)) => Some(cooldown),
             _ => None,

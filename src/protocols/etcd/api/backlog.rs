@@ -64,7 +64,11 @@ impl Backlog {
     /// Reserves `bytes` of the memory that this connection may use for read responses. If too little is free, waits
     /// until the client has read enough earlier responses.
     pub async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
-        self.response_memory_permits.clone().acquire_many_owned(self.permits(bytes)).await.expect("the semaphore is never closed")
+        self.response_memory_permits
+            .clone()
+            .acquire_many_owned(self.permits(bytes))
+            .await
+            .expect("the semaphore is never closed")
     }
 
     fn permits(&self, bytes: usize) -> u32 {

@@ -189,7 +189,10 @@ impl Session {
         let subscription = listener.subscribe(candidates_range(&request.name), 0);
         loop {
             let read = self
-                .arm_subscriptions_and_read(&[&subscription], TxnRequest::from_op(read_candidate(&request.name, SORT_ASCEND, 0)))
+                .arm_subscriptions_and_read(
+                    &[&subscription],
+                    TxnRequest::from_op(read_candidate(&request.name, SORT_ASCEND, 0)),
+                )
                 .await?;
             if read.first_kv().is_some() && read.first_kv() != sent.as_ref() {
                 sent = read.first_kv().cloned();
@@ -283,7 +286,11 @@ impl Session {
 
     /// Arms `subscriptions`, so that the next change in their ranges wakes their listener, and then runs `read`.
     /// Retries while the keyspace is unavailable, such as during a failover.
-    async fn arm_subscriptions_and_read(&self, subscriptions: &[&Subscription], read: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn arm_subscriptions_and_read(
+        &self,
+        subscriptions: &[&Subscription],
+        read: TxnRequest,
+    ) -> Result<TxnResponse, Status> {
         loop {
             // Arm the subscriptions before the read, so that no change between the two is missed.
             for subscription in subscriptions {
@@ -298,7 +305,10 @@ impl Session {
 
     /// Deletes the candidate key of a `Lock` or `Campaign` call that has given up, unless a later call with the same
     /// lease has rewritten the key. Retries for as long as the cluster is unavailable.
-    async fn withdraw(&self, Candidate { leader_key, written_revision, is_first_election_win: is_first_to_lead }: &Candidate) {
+    async fn withdraw(
+        &self,
+        Candidate { leader_key, written_revision, is_first_election_win: is_first_to_lead }: &Candidate,
+    ) {
         let mut remove = delete(&leader_key.key);
         if !is_first_to_lead {
             // Delete the candidate's key only if an older candidate exists. Otherwise the key holds the lock: its

@@ -34,7 +34,8 @@ impl Members {
     /// their endpoints with the list, so this fails rather than return an incomplete one.
     pub async fn list(&self, host: &dyn Host) -> Result<Vec<Member>, Status> {
         let nodes = host.nodes();
-        let call = Bytes::from(Call { command: Some(Command::GetClientUrl(Empty {})), ..Call::default() }.encode_to_vec());
+        let call =
+            Bytes::from(Call { command: Some(Command::GetClientUrl(Empty {})), ..Call::default() }.encode_to_vec());
         let request_url = async |node: &Node| match &node.url {
             _ if node.id == host.cluster_and_node_id().1 => Ok(self.url.clone()),
             Some(url) => Ok(url.clone()),

@@ -60,7 +60,9 @@ impl Layer {
     pub fn local_report(&self) -> Vec<KeyspaceReport> {
         let mut reports = Vec::new();
         for keyspace in self.all_keyspaces() {
-            let Some(head) = keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced_by_default_keyspace()) else {
+            let Some(head) =
+                keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced_by_default_keyspace())
+            else {
                 continue;
             };
             let name = keyspace.cache().name.clone();

@@ -111,7 +111,11 @@ impl Command {
     pub fn may_append_events(&self) -> bool {
         matches!(
             self,
-            Command::Txn(_) | Command::Put(_) | Command::Revoke(_) | Command::RevokeLeaseWithinPrefixes(_) | Command::Writes(_)
+            Command::Txn(_)
+                | Command::Put(_)
+                | Command::Revoke(_)
+                | Command::RevokeLeaseWithinPrefixes(_)
+                | Command::Writes(_)
         )
     }
 }

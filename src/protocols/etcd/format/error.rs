@@ -119,7 +119,10 @@ impl Error {
 
     /// Returns whether a retry, possibly on another node, may succeed.
     pub fn is_transient(&self) -> bool {
-        matches!(self.cause, Cause::NoLeader | Cause::KeyspaceClosed | Cause::Busy | Cause::Deposed | Cause::Unavailable)
+        matches!(
+            self.cause,
+            Cause::NoLeader | Cause::KeyspaceClosed | Cause::Busy | Cause::Deposed | Cause::Unavailable
+        )
     }
 
     /// Converts the status in another node's reply back into an error. Released versions send only a status, so the

@@ -48,7 +48,10 @@ impl AppliedHistory {
     /// metadata row) has been read.
     pub fn span(&self) -> Option<AppliedSpan> {
         let (required, oldest) = *self.0.front()?;
-        Some(AppliedSpan { freshness: Freshness { last_read_required_after: required, preferred: self.0.back()?.0 }, oldest_revision: oldest })
+        Some(AppliedSpan {
+            freshness: Freshness { last_read_required_after: required, preferred: self.0.back()?.0 },
+            oldest_revision: oldest,
+        })
     }
 
     /// Returns the newest applied revision that the node saw before `time`, unless it has been dropped.

@@ -52,7 +52,17 @@ impl Overlay {
     pub fn new(head: &Head, revision: i64, range: KeyRange, after: i64, bytes_max: usize) -> Overlay {
         let generation = head.generation;
         let changes = Changes::new();
-        Overlay { keyspace_generation: generation, revision, range, replayed_after_revision: after, last_replayed_revision: after, changes, bytes: 0, bytes_max, permit: None }
+        Overlay {
+            keyspace_generation: generation,
+            revision,
+            range,
+            replayed_after_revision: after,
+            last_replayed_revision: after,
+            changes,
+            bytes: 0,
+            bytes_max,
+            permit: None,
+        }
     }
 
     /// Attaches reserved memory to the overlay, which allows [`OverlayCache::insert`] to cache it.

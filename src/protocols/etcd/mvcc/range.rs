@@ -125,7 +125,13 @@ pub(crate) struct RangeCursor<'a> {
 
 impl<'a> RangeCursor<'a> {
     pub fn new(draft: &'a Draft<'a>, request: &'a RangeRequest, wanted: usize) -> RangeCursor<'a> {
-        RangeCursor { draft, request, rest: key_range(&request.key, &request.range_end), keys_left_to_return: wanted, count: 0 }
+        RangeCursor {
+            draft,
+            request,
+            rest: key_range(&request.key, &request.range_end),
+            keys_left_to_return: wanted,
+            count: 0,
+        }
     }
 
     /// Returns the next page, which may be empty, or `None` at the end. May be called again after an error.

@@ -251,7 +251,9 @@ impl<'a> WatchStream<'a> {
     async fn deliver_events(&mut self, head: &Head) -> bool {
         self.cancel_if_keyspace_replaced(head);
         let behind = self.awake.iter().map(|id| self.watchers[id].next_revision).filter(|next| *next <= head.revision);
-        let Some(first) = (if self.served_slowest_last_round { behind.min() } else { behind.max() }) else { return true };
+        let Some(first) = (if self.served_slowest_last_round { behind.min() } else { behind.max() }) else {
+            return true;
+        };
         let cache = self.cache;
         let mut failed = Vec::new();
         let mut has_all = true;

@@ -68,8 +68,13 @@ impl<'a> Committer<'a> {
         let retention = cache.shared.retention();
         let mut committer = Committer { writer, cache, head, head_row, committed_at: host.now(), retention, progress };
         let (lease_clock, lease_time) = lessor::initial_lease_clock(cache, &committer.head);
-        let next =
-            Head { sequencer: sequencer_id, node: host.cluster_and_node_id().1, lease_clock, lease_time, ..committer.next_head() };
+        let next = Head {
+            sequencer: sequencer_id,
+            node: host.cluster_and_node_id().1,
+            lease_clock,
+            lease_time,
+            ..committer.next_head()
+        };
         let applier = (cache.rows.applier(), Edit::Put(number_value(sequencer_id)));
         committer.commit(next, None, vec![applier], SpacePolicy::MayUseReserve).await?;
         committer.progress.abandon_failed_commit_parts(&committer.head);

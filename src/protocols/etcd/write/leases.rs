@@ -212,7 +212,10 @@ impl Leases {
             Some(Lease { ttl, .. }) => {
                 let checkpoint_state =
                     self.checkpoint_state_for(ttl, now + (seconds(ttl) / 2).min(seconds(LONG_LEASE_SECONDS.get())));
-                self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_extended_by_outage: false, checkpoint_state });
+                self.insert(
+                    id,
+                    Lease { ttl, deadline: now + seconds(ttl), was_extended_by_outage: false, checkpoint_state },
+                );
                 TimerRestart::Restarted(ttl)
             }
         };
@@ -396,6 +399,9 @@ mod tests {
         leases.start(short_lease(8), None, at(0));
         assert_eq!(leases.take_expired(at(100), 9), [7]);
         let restarts = [7, 8, 9].map(|id| leases.renew(id, at(200)));
-        assert!(matches!(restarts, [TimerRestart::CommitPending, TimerRestart::Restarted(2), TimerRestart::Restarted(0)]));
+        assert!(matches!(
+            restarts,
+            [TimerRestart::CommitPending, TimerRestart::Restarted(2), TimerRestart::Restarted(0)]
+        ));
     }
 }

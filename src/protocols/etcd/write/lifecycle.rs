@@ -154,7 +154,8 @@ impl SequencerState {
 
     /// Records a successful commit with the latency `latency`.
     pub fn record_commit(&mut self, latency: Duration, now: Instant) {
-        self.average_commit_latency = (self.average_commit_latency * (COMMIT_TIME_SMOOTHING - 1) + latency) / COMMIT_TIME_SMOOTHING;
+        self.average_commit_latency =
+            (self.average_commit_latency * (COMMIT_TIME_SMOOTHING - 1) + latency) / COMMIT_TIME_SMOOTHING;
         self.last_progress = now;
     }
 

@@ -158,7 +158,9 @@ impl ApplyProgress {
     /// staged their events. `head` is the keyspace's metadata row, as committed after those attempts. It still has the
     /// revision at which they wrote their rows, which proves that none of them succeeded.
     pub fn abandon_failed_commit_parts(&self, head: &Head) {
-        self.lock().abandoned.push(AbandonedAttempts { head_revision: head.revision, commit_count_bound: head.commits });
+        self.lock()
+            .abandoned
+            .push(AbandonedAttempts { head_revision: head.revision, commit_count_bound: head.commits });
         self.has_rows_to_trim.notify_one();
     }
 

@@ -79,7 +79,9 @@ impl SequencerLocator {
         let is_successor = self.known_node(cache).is_some_and(|node| Some(node) != target);
         let outcome = match target {
             None => Err(Cause::NoLeader.into()),
-            Some(node) if node == writer.host().cluster_and_node_id().1 => execute(writer, command.clone(), timeout).await,
+            Some(node) if node == writer.host().cluster_and_node_id().1 => {
+                execute(writer, command.clone(), timeout).await
+            }
             Some(node) => {
                 probe!(Etcd, !command.is_idempotent(), "an etcd write goes to the sequencer on another node");
                 forward::send(writer, node, command, timeout).await
@@ -140,8 +142,11 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
     let host = cache.host();
     if let Command::Resign(sequencer_id) = command {
         let is_active = writer.state().is_active(sequencer_id);
-        let reply =
-            if is_active { sequencer::submit_and_wait(writer, command, handover::FINISH_BATCH_TIMEOUT).await } else { None };
+        let reply = if is_active {
+            sequencer::submit_and_wait(writer, command, handover::FINISH_BATCH_TIMEOUT).await
+        } else {
+            None
+        };
         // If the sequencer (the task that orders a keyspace's writes) has exited in the meantime, its lease timers are
         // still there to be handed over.
         return reply.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, sequencer_id));

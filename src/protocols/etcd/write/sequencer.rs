@@ -176,7 +176,8 @@ impl<'a> Sequencer<'a> {
     async fn run_round(&mut self, jobs: &mut Jobs, capacity: WriteCapacity, now: Instant) -> Result<(), Error> {
         let is_full = capacity == WriteCapacity::DiskFull;
         let mut proposal = Proposal::new(self.writer, self.committer.head());
-        let may_expire = capacity == WriteCapacity::Available && (jobs.batch.is_empty() || !self.did_expiries_fill_last_commit);
+        let may_expire =
+            capacity == WriteCapacity::Available && (jobs.batch.is_empty() || !self.did_expiries_fill_last_commit);
         let expired = if may_expire { proposal.expire_leases(now).await } else { Ok(()) };
         let mut results = if expired.is_ok() { proposal.evaluate(&jobs.batch).await } else { Vec::new() };
         self.did_expiries_fill_last_commit = may_expire && results.is_empty() && !jobs.batch.is_empty();
@@ -209,7 +210,8 @@ impl<'a> Sequencer<'a> {
             }
             Some(row) if is_full && !self.charge_disk_reserve(&row) => Err(Cause::NoSpace.into()),
             row => {
-                let space = if adds_rows && !is_full { SpacePolicy::OutsideReserve } else { SpacePolicy::MayUseReserve };
+                let space =
+                    if adds_rows && !is_full { SpacePolicy::OutsideReserve } else { SpacePolicy::MayUseReserve };
                 jobs.is_commit_sent = true;
                 self.commit(row, lease_changes, compacted, space).await
             }
@@ -242,8 +244,10 @@ impl<'a> Sequencer<'a> {
         let rollbacks = |id| lessor::rollback_count(cache, id).unwrap_or(u64::MAX);
         let rows = self.writer.state().leases.take_checkpoints(now, CHECKPOINTS_MAX, rollbacks);
         let writes = rows.iter().map(|row| (cache.rows.lease(row.id), Edit::Put(row.encode_to_vec().into())));
-        let outcome =
-            self.committer.commit(self.committer.next_head(), None, writes.collect(), SpacePolicy::OutsideReserve).await;
+        let outcome = self
+            .committer
+            .commit(self.committer.next_head(), None, writes.collect(), SpacePolicy::OutsideReserve)
+            .await;
         if is_no_space(&outcome) {
             let mut state = self.writer.state();
             state.record_full_disk(now);

@@ -58,7 +58,9 @@ impl<'a> Trimmer<'a> {
     pub async fn run(mut self) -> Infallible {
         let rows = &self.cache.rows;
         loop {
-            while let Some(AbandonedAttempts { head_revision: revision, commit_count_bound: commits }) = self.progress.oldest_abandoned_attempts() {
+            while let Some(AbandonedAttempts { head_revision: revision, commit_count_bound: commits }) =
+                self.progress.oldest_abandoned_attempts()
+            {
                 self.remove(rows.staged_part_key(revision, 0, 0), rows.staged_part_key(revision, commits, 0)).await;
                 self.progress.pop_abandoned_attempts();
             }
@@ -74,8 +76,10 @@ impl<'a> Trimmer<'a> {
         let rows = &self.cache.rows;
         self.cache.host().sleep(TRIM_DELAY).await;
         self.remove(rows.log(self.progress.trimmed_revision()), rows.log(bound)).await;
-        let first_parts = self.oldest_needed_part_revision(bound, &self.progress.head()).await.max(self.commit_parts_trimmed_to);
-        self.remove(rows.staged_part_key(self.commit_parts_trimmed_to, 0, 0), rows.staged_part_key(first_parts, 0, 0)).await;
+        let first_parts =
+            self.oldest_needed_part_revision(bound, &self.progress.head()).await.max(self.commit_parts_trimmed_to);
+        self.remove(rows.staged_part_key(self.commit_parts_trimmed_to, 0, 0), rows.staged_part_key(first_parts, 0, 0))
+            .await;
         self.commit_parts_trimmed_to = first_parts;
         self.progress.record_trimmed_revision(bound);
     }

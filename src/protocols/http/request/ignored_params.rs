@@ -58,5 +58,6 @@ fn resembles_can_stop_param(name: &str) -> bool {
     const LETTERS_OF_CAN_STOP: &str = "canstop";
     let letters = percent_decode_str(name).filter(u8::is_ascii_alphanumeric).take(NAME_CHARS_MAX);
     let name: String = letters.map(|letter| char::from(letter.to_ascii_lowercase())).collect();
-    name.starts_with(LETTERS_OF_CAN_STOP) || name.len().abs_diff(LETTERS_OF_CAN_STOP.len()) <= 1 && strsim::osa_distance(&name, LETTERS_OF_CAN_STOP) <= 2
+    name.starts_with(LETTERS_OF_CAN_STOP)
+        || name.len().abs_diff(LETTERS_OF_CAN_STOP.len()) <= 1 && strsim::osa_distance(&name, LETTERS_OF_CAN_STOP) <= 2
 }

@@ -13,7 +13,7 @@ use super::{
     plan::{GroupPlan, REPLIES_BYTES_MAX, keys_to_read},
 };
 use crate::{
-    batch::{CommandBatch, CommandError, ReservedReply, BYTES_WITHOUT_RESERVATION_MAX},
+    batch::{BYTES_WITHOUT_RESERVATION_MAX, CommandBatch, CommandError, ReservedReply},
     draft::{PerKeyCommand, is_read},
     group_limits::CommandGroup,
     single_key::SingleKeyCommand,
@@ -113,13 +113,19 @@ impl CommandBatch {
         let mut results = Vec::new();
         let done = if let Some(program) = plan.take_program() {
             let mut values = Reservation::default();
-            let grown_bytes = plan.write_amplification_bytes.saturating_sub(BYTES_WITHOUT_RESERVATION_MAX / self.running_lanes);
+            let grown_bytes =
+                plan.write_amplification_bytes.saturating_sub(BYTES_WITHOUT_RESERVATION_MAX / self.running_lanes);
             self.gateway.budget.requests.resize(&mut values, grown_bytes).map_err(Error::from)?;
             let is_conditional = !program.conditions.is_empty();
-            results = self.with_deadline(false, self.gateway.write_once(program, group.runs_writes_one_by_one())).await?;
+            results =
+                self.with_deadline(false, self.gateway.write_once(program, group.runs_writes_one_by_one())).await?;
             let is_done = !results.is_empty();
             probe!(Transactions, is_done && !group.is_one_shard, "a stretch of a pipeline writes to several shards");
-            probe!(Transactions, is_done && group.runs_writes_one_by_one(), "a stretch of a pipeline writes a key twice");
+            probe!(
+                Transactions,
+                is_done && group.runs_writes_one_by_one(),
+                "a stretch of a pipeline writes a key twice"
+            );
             probe!(Transactions, is_done && is_conditional, "a stretch of a pipeline writes after it has read");
             plan.commands_completed_by(results.len())
         } else if is_atomic {

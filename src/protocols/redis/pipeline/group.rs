@@ -37,7 +37,10 @@ pub(super) struct PipelinedCommand<'a> {
 }
 
 impl<'a> PipelinedCommand<'a> {
-    pub fn from_commands(commands: &'a [(CommandName, PerKeyCommand)], batch: &CommandBatch) -> Vec<PipelinedCommand<'a>> {
+    pub fn from_commands(
+        commands: &'a [(CommandName, PerKeyCommand)],
+        batch: &CommandBatch,
+    ) -> Vec<PipelinedCommand<'a>> {
         let keys = commands.iter().flat_map(|(_, (parts, _))| parts).map(|(key, _)| key);
         let mut shards = batch.gateway.shards_of(keys).into_iter();
         let clock = batch.clock();

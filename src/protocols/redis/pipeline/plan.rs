@@ -100,7 +100,10 @@ impl GroupPlan {
         for command in commands {
             let before = (plan.parts.len(), plan.steps.len(), plan.reply_bytes, plan.write_amplification_bytes);
             let is_added = command.per_key.0.iter().all(|(key, part)| plan.add(key, part, clock, value_bytes_max));
-            if !is_added || plan.reply_bytes > REPLIES_BYTES_MAX.get() || plan.write_amplification_bytes > GROUP_BYTES_MAX.get() {
+            if !is_added
+                || plan.reply_bytes > REPLIES_BYTES_MAX.get()
+                || plan.write_amplification_bytes > GROUP_BYTES_MAX.get()
+            {
                 plan.parts.truncate(before.0);
                 plan.steps.truncate(before.1);
                 (plan.reply_bytes, plan.write_amplification_bytes) = (before.2, before.3);
@@ -211,7 +214,14 @@ mod tests {
     /// Returns an observed key with the value "7".
     fn observed(version: u64, is_in_doubt: bool) -> ObservedKey {
         let found = Some(FoundValue { value: "7".into(), version, millis_left: None });
-        ObservedKey { found, expires_at_ms: None, revision: version, last_removal_revision: 0, is_in_doubt, unix_time: None }
+        ObservedKey {
+            found,
+            expires_at_ms: None,
+            revision: version,
+            last_removal_revision: 0,
+            is_in_doubt,
+            unix_time: None,
+        }
     }
 
     fn plan(pipeline: &'static str, observed: Vec<ObservedKey>) -> GroupPlan {

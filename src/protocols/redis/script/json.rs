@@ -61,8 +61,11 @@ impl<'a> Parser<'a> {
                 return Err(self.expected("a comma or a closing bracket"));
             }
             innermost.item_count += 1;
-            let key =
-                if innermost.closing_bracket == b'}' { self.field_name()? } else { Value::Integer(innermost.item_count) };
+            let key = if innermost.closing_bracket == b'}' {
+                self.field_name()?
+            } else {
+                Value::Integer(innermost.item_count)
+            };
             let table = innermost.table.clone();
             table.raw_set(key, self.begin_value(&mut open)?)?;
         }

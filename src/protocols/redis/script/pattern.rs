@@ -72,7 +72,8 @@ impl<'a> PatternMatcher<'a> {
 
     fn charge_steps(&mut self, steps: usize) -> Result<(), MatchError> {
         self.uncharged_steps += steps as u64;
-        if self.uncharged_steps < UNCHARGED_STEPS_MAX || (self.charge_steps)(std::mem::take(&mut self.uncharged_steps)) {
+        if self.uncharged_steps < UNCHARGED_STEPS_MAX || (self.charge_steps)(std::mem::take(&mut self.uncharged_steps))
+        {
             Ok(())
         } else {
             Err(MatchError::OutOfSteps)

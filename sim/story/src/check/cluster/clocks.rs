@@ -32,7 +32,9 @@ impl Clocks {
             TraceEvent::BecameLeader { shard, .. } | TraceEvent::SplitProposed { shard } => {
                 self.stops.push((at, shards.newest(*shard).map(|shard| shard.range.clone())));
             }
-            TraceEvent::ShardFrozen { shard, .. } if shards.newest(shard.id).is_some() && !shards.is_frozen(shard.id) => {
+            TraceEvent::ShardFrozen { shard, .. }
+                if shards.newest(shard.id).is_some() && !shards.is_frozen(shard.id) =>
+            {
                 self.stops.push((at, Some(shard.range.clone())));
             }
             TraceEvent::Merged { left, right, .. } if shards.newest(right.id).is_some() => {

@@ -51,7 +51,9 @@ impl Tally {
             TraceEvent::ChunkStaged { .. } => self.chunks += 1,
             TraceEvent::ReplicaOpened { .. } => self.opened += 1,
             TraceEvent::Split { .. } => self.splits += 1,
-            TraceEvent::ShardFrozen { .. } | TraceEvent::ShardMerging { .. } | TraceEvent::Merged { .. } => self.merge_steps += 1,
+            TraceEvent::ShardFrozen { .. } | TraceEvent::ShardMerging { .. } | TraceEvent::Merged { .. } => {
+                self.merge_steps += 1
+            }
             TraceEvent::RangeDeleted { .. } => self.ranges_deleted += 1,
             TraceEvent::ReplicaDestroyed { .. } => self.destroyed += 1,
             TraceEvent::StoreDownProposed { .. } => self.stores_down += 1,

@@ -315,7 +315,8 @@ mod tests {
             left: shard(1, "", "", 1, version, &[11]),
             right: right.clone(),
         };
-        let destroyed = |shard, replica| TraceEvent::ReplicaDestroyed { shard: ShardId(shard), replica: ReplicaId(replica) };
+        let destroyed =
+            |shard, replica| TraceEvent::ReplicaDestroyed { shard: ShardId(shard), replica: ReplicaId(replica) };
         assert!(halves().fact(0, &described(shard(1, "", "", 1, 6, &[11]))).is_some(), "it grows without a merge");
         assert!(halves().fact(0, &merged(3)).is_some(), "the version of the right keys goes back");
         let mut ranges = halves();

@@ -76,7 +76,8 @@ mod tests {
             if keeps_remnant {
                 removals.fact(0, &TraceEvent::OrphanedRangeKept { range: range("m", "") });
             }
-            let by_removal = removals.fact(0, &TraceEvent::ReplicaDestroyed { shard: ShardId(1), replica: ReplicaId(1) });
+            let by_removal =
+                removals.fact(0, &TraceEvent::ReplicaDestroyed { shard: ShardId(1), replica: ReplicaId(1) });
             (
                 by_removal.is_some(),
                 removals.check.claim(0, &ReadTrace::OrphanedRangeDropped(KeyRange::all()), &removals.model).is_some(),

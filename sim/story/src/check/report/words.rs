@@ -77,7 +77,9 @@ impl Known {
             TraceEvent::Disk(DiskEvent::ValueLost(key)) => format!("takes the value of \"{key}\" for lost"),
             TraceEvent::Disk(DiskEvent::Flushing(file)) => format!("a flush to {file} begins"),
             TraceEvent::Disk(DiskEvent::Flushed(file)) => format!("the flush to {file} ends"),
-            TraceEvent::Disk(DiskEvent::CommitBypassedWal(file)) => format!("a commit flushes all rows to {file} at once"),
+            TraceEvent::Disk(DiskEvent::CommitBypassedWal(file)) => {
+                format!("a commit flushes all rows to {file} at once")
+            }
             TraceEvent::OrphanedRangeKept { range } => format!("keeps its rows of {}", show::range(range)),
             TraceEvent::RecoveryForced { range, .. } => format!("{} go on without their majority", show::range(range)),
             TraceEvent::UsersApplied { hash } => format!("knows the list of users {hash:016x}"),

@@ -141,7 +141,8 @@ impl<'a> Repair<'a> {
                     continue;
                 }
                 for number in 0..row.parts.len() {
-                    let part = self.shared.storage.get(self.rows.staged_part_key(row.after, row.commits, number)).await?;
+                    let part =
+                        self.shared.storage.get(self.rows.staged_part_key(row.after, row.commits, number)).await?;
                     if let Some(Ok(part)) = part.map(LogBatch::decode) {
                         self.add(&part.row.events).await?;
                     }
