@@ -143,7 +143,7 @@ impl Route<'_> {
         )
     }
 
-    fn as_admin_command(self, done: &str) -> Self {
+    fn into_admin_command(self, done: &str) -> Self {
         self.requires_role(Role::Admin).responses::<Outcome>(200, done).fails(&[504])
     }
 }
@@ -369,7 +369,7 @@ fn add_admin_command_routes(api: &mut OpenApiBuilder) {
         .fails(&[504]);
     api.route("POST /operators", "operate", "Moves a leader or a replica, or changes the state of a store or member.")
         .takes(Admin::Undrain { store: 1 })
-        .as_admin_command("The command is decided, and its work begins.");
+        .into_admin_command("The command is decided, and its work begins.");
     api.route("GET /recovery", "previewRecovery", "Shows the result of giving up stores, and changes nothing.")
         .details("The node asks all nodes that are left, so it needs no leader of Prophet.")
         .requires_role(Role::Viewer)
@@ -412,7 +412,7 @@ fn add_admin_command_routes(api: &mut OpenApiBuilder) {
     api.route("POST /prophet", "recoverProphet", "Recovers Prophet after the loss of its majority.")
         .details("If most members are on the lost nodes, one of the others goes on alone.")
         .takes(Lost { lost: vec!["node1".into(), "node2".into()], stores: None })
-        .as_admin_command("Prophet has a leader.");
+        .into_admin_command("Prophet has a leader.");
     api.route("GET /restored", "restored", "Shows this node's part in a restore from snapshots of volumes.")
         .requires_role(Role::Viewer)
         .responses::<Restored>(200, "The restore for which the node waits, or its last one.");
@@ -430,7 +430,7 @@ fn settings_and_users(api: &mut OpenApiBuilder) {
         .responses::<Settings>(200, "The settings.");
     api.route("POST /config", "changeSetting", "Changes a setting.")
         .takes(settings::Change { key: "shard-capacity".into(), value: "32MB".into() })
-        .as_admin_command("The cluster has the new value.");
+        .into_admin_command("The cluster has the new value.");
     api.route("GET /users", "users", "Lists the users.")
         .requires_role(Role::Admin)
         .responses::<Users>(200, "The users.");
@@ -509,7 +509,7 @@ fn backups(api: &mut OpenApiBuilder) {
     .responses::<Written>(404, "Some nodes run a build without this route.");
     api.route("POST /backups", "noteBackup", "Notes the time of a backup or a point, or prepares a restore.")
         .takes(BackupCommand::Done {})
-        .as_admin_command("The command is done.")
+        .into_admin_command("The command is done.")
         .responses::<Written>(404, "Some nodes run a build without this route.");
 }
 
